@@ -25,12 +25,10 @@ pub enum Level {
 /// The levels of disk use that guide the placement of replicas, from the emptiest to the fullest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Watermark {
-    /// A node receives a replica only if it then stays below this level, or if the replica is urgent.
+    /// A node receives a replica only if it then stays below this level, except for the repair of a small one.
     Low,
     /// Above this level, replicas leave the node.
     High,
-    /// Above this level, a node that has reached its reserve goes on refusing writes.
-    Reserve,
 }
 
 impl Watermark {
@@ -39,7 +37,6 @@ impl Watermark {
         reserve_bytes.saturating_add(match self {
             Watermark::Low => reserve_bytes,
             Watermark::High => reserve_bytes / 2,
-            Watermark::Reserve => reserve_bytes / 8,
         })
     }
 }

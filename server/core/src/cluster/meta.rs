@@ -327,7 +327,7 @@ impl Controller {
 
     fn assess(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Health {
         let mut health = self.reports.health(&self.map, now, is_down);
-        self.reports.measure_space(&self.map, now, &mut health);
+        self.reports.judge_space(&self.map, now, &mut health);
         health
     }
 
@@ -361,12 +361,12 @@ impl Controller {
         // The health of a node that has just joined, or of a store that was just reset, is not known yet.
         let has_reset = next.nodes.iter().flat_map(|node| &node.resets).any(|reset| reset.epoch == next.epoch);
         if health.is_complete && !has_command && !has_reset {
-            self.start_moves_and_splits(now, &health, next, out);
+            self.start_moves_and_splits(&health, next, out);
         }
         self.health = health;
     }
 
-    fn start_moves_and_splits(&mut self, now: Now, health: &Health, next: &mut ClusterMap, out: &mut Output) {
+    fn start_moves_and_splits(&mut self, health: &Health, next: &mut ClusterMap, out: &mut Output) {
         let mut splits = Splits::new(next, health, &self.reports);
         let splits_come_first = self.is_balanced || self.is_splitting;
         if splits_come_first {
@@ -380,7 +380,6 @@ impl Controller {
         if self.is_balanced && !splits_come_first {
             self.is_splitting = splits.start_due(next, &mut out.moves);
         }
-        started.short_of_space.iter().for_each(|&node| self.reports.room.pause_balancing(node, now));
         self.unplaced = started.unplaced;
     }
 }

@@ -42,7 +42,7 @@ pub enum Reason {
     Missing,
     /// The shard has more replicas than its pool requires.
     Surplus,
-    /// The replica's node is above the high watermark, or must make room for a larger replica.
+    /// The replica's node is above the high watermark.
     Space,
     /// The replica's node is draining or has weight 0.
     Drain,
@@ -133,7 +133,7 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// The moves that may start now: at most one per shard, none for a shard that is moving (except a cancellation),
     /// and at most [`INCOMING_PER_STORE_MAX`] per destination store, including the moves in progress. Their
-    /// destinations have the disk space now.
+    /// destinations have the disk space now. A move for space waits while another replica is leaving its node.
     pub batch: Vec<Move>,
     /// The work that the moves leave undone.
     pub obstacles: Vec<Obstacle>,
@@ -179,30 +179,18 @@ pub fn plan(cluster: &Cluster) -> Plan {
 /// Urgent repairs and each later phase have a small allowance beyond the budget. If a partial plan would change
 /// nothing, the budget grows, because every later plan would stop at the same point.
 pub fn plan_with_budget(cluster: &Cluster, mut steps: usize) -> Plan {
-    let is_freeing_space = cluster.nodes.iter().any(|node| node.disk.is_some_and(|disk| disk.leaving_bytes > 0));
-    let is_at_rest = !is_freeing_space && cluster.shards().all(|shard| shard.moving.is_none());
-    let is_splitting = cluster.nodes.iter().any(|node| node.disk.is_some_and(|disk| disk.promised_bytes > 0));
-    let mut examined_max = space::EXAMINED_MAX;
     let mut total_steps = 0;
     loop {
-        let plan = plan_within(cluster, Budget::new(steps), examined_max);
+        let plan = plan_within(cluster, Budget::new(steps));
         total_steps += plan.steps;
-        let is_stuck = is_at_rest && plan.batch.is_empty() && !plan.moves.is_empty();
-        // The end of a split frees the space that it was promised, so a larger plan is not needed for progress.
-        let needs_more = plan.moves.is_empty() || (is_stuck && !is_splitting);
-        if is_stuck && examined_max > 0 {
-            // A move for which others make room waits for them. Rarely, those wait for it in turn.
-            examined_max = 0;
-        } else if plan.is_partial && needs_more {
-            steps = steps.max(1).saturating_mul(4);
-        } else {
+        if !plan.is_partial || !plan.moves.is_empty() {
             return Plan { steps: total_steps, ..plan };
         }
+        steps = steps.max(1).saturating_mul(4);
     }
 }
 
-/// Plans, and examines at most `examined_max` replicas in order to make room for larger ones.
-fn plan_within(cluster: &Cluster, budget: Budget, examined_max: usize) -> Plan {
+fn plan_within(cluster: &Cluster, budget: Budget) -> Plan {
     let mut plan = Plan::default();
     let nodes = Nodes::new(&cluster.nodes, budget);
     if let Some(obstacle) = too_many_down(cluster, &nodes) {
@@ -221,7 +209,7 @@ fn plan_within(cluster: &Cluster, budget: Budget, examined_max: usize) -> Plan {
         targets.push(Target::new(&nodes, pool));
     }
     nodes.budget.start_phase();
-    space::respect_watermarks(&nodes, &mut targets, examined_max);
+    space::respect_watermarks(&nodes, &mut targets);
     let has_all_required = !nodes.budget.has_refused();
     nodes.budget.start_phase();
     let mut ranked = Vec::new();
@@ -265,14 +253,18 @@ fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
     let meta_pool = cluster.pools.iter().find(|pool| pool.meta).map(|pool| pool.id);
     let mut busy = BTreeSet::new();
     let mut incoming: BTreeMap<StoreId, usize> = BTreeMap::new();
+    let mut sources = BTreeSet::new();
     for shard in cluster.shards() {
         let Some(moving) = shard.moving else { continue };
         busy.insert(shard.id);
+        // A move that may be waiting for a failed node must not keep the other replicas on a full disk.
+        if shard.replicas.iter().chain(&moving.to).all(|replica| nodes.is_live(replica)) {
+            sources.extend(moving.from.map(|from| from.node));
+        }
         if let Some(to) = moving.to {
             *incoming.entry(to.store).or_default() += 1;
         }
     }
-    let urgent = BTreeSet::from_iter(moves.iter().filter(|step| step.reason <= Reason::Space).map(|step| step.shard));
     let may_start = |step: &Move| {
         // A move that has to wait also marks its shard as busy, because the shard's later moves depend on it.
         if !busy.insert(step.shard) {
@@ -280,32 +272,25 @@ fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
         }
         let Some(to) = step.to else { return true };
         let Some(node) = nodes.index(to.node) else { return false };
+        let source = step.from.map(|from| from.node);
+        // A lack of space often ends by itself, as with a compaction. Few replicas have then left in vain.
+        if step.reason == Reason::Space && source.is_some_and(|source| sources.contains(&source)) {
+            return false;
+        }
         let count = incoming.entry(to).or_default();
-        // Any of a shard's moves may lead to a node that the plan fills up to the high watermark.
-        let limit = if urgent.contains(&step.shard) { Watermark::High } else { Watermark::Low };
+        let limit = if step.reason <= Reason::Missing { Watermark::High } else { Watermark::Low };
         let promised_bytes = nodes.list[node].disk.map_or(0, |disk| disk.promised_bytes);
         let is_meta = Some(step.shard.pool()) == meta_pool;
         let has_room = is_meta || disks.room(node, limit) > step.bytes.saturating_add(promised_bytes).into();
         let starts = has_room && *count < INCOMING_PER_STORE_MAX;
         if starts {
             *count += 1;
+            sources.extend(source);
             disks.add(node, step.bytes.into());
         }
         starts
     };
-    // A move that makes room relies on the plan's other choices, so those get the transfer slots first. The next plan
-    // could otherwise swap their destinations, and make room in the opposite direction, forever.
-    let crowded = BTreeSet::from_iter(nodes.crowded().map(|node| nodes.list[node].id));
-    let mut postponed = BTreeSet::new();
-    let (later, first): (Vec<Move>, Vec<Move>) = moves.iter().partition(|step| {
-        let makes_room = step.reason == Reason::Space && step.from.is_some_and(|from| !crowded.contains(&from.node));
-        let is_optional = step.reason == Reason::Balance && !postponed.is_empty();
-        if makes_room || is_optional {
-            postponed.insert(step.shard);
-        }
-        postponed.contains(&step.shard)
-    });
-    first.into_iter().chain(later).filter(may_start).collect()
+    moves.iter().copied().filter(may_start).collect()
 }
 
 /// Why a node may not be drained.

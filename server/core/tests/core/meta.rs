@@ -11,6 +11,7 @@ mod random;
 mod recovery;
 mod repair;
 mod sizes;
+mod space;
 mod splits;
 mod tenants;
 mod tokens;

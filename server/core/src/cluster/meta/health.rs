@@ -128,6 +128,8 @@ pub(super) struct StoreRecord {
     advanced_ns: u64,
     /// The time until which the store counts as unfit, because it was stuck.
     avoided_until_ns: u64,
+    /// The time since which all reports have said that the store lacks space.
+    pub full_since_ns: Option<u64>,
     pub report: StoreReport,
 }
 
@@ -150,8 +152,6 @@ pub(super) struct Reports {
     pub sizes: ShardSizes,
     /// The highest revision that each Raft group is known to have reached.
     settled: BTreeMap<ShardId, u64>,
-    /// The last epoch in which each recent replica was still joining.
-    joining: BTreeMap<(StoreId, ShardId), u64>,
     /// The time after which a store is silent, ns.
     timeout_ns: u64,
 }
@@ -172,17 +172,9 @@ impl Reports {
         self.sizes.recount(map);
         self.room.follow(map);
         self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
-        self.joining = self
-            .arrivals()
-            .filter(|(store, _)| map.node(store.node).is_some())
-            .map(|key| (key, self.joining[&key]))
-            .collect();
-        for shard in &map.shards {
+        for shard in map.shards.iter().filter(|shard| shard.revision == map.epoch) {
             for replica in shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining) {
-                self.joining.insert((replica.store, shard.id), map.epoch);
-                if shard.revision == map.epoch {
-                    self.stores.entry(replica.store).and_modify(|store| store.advanced_ns = now.boot_ns);
-                }
+                self.stores.entry(replica.store).and_modify(|store| store.advanced_ns = now.boot_ns);
             }
         }
         for node in &map.nodes {
@@ -247,6 +239,8 @@ impl Reports {
         if store.is_stuck(now, self.timeout_ns) {
             store.avoided_until_ns = now.boot_ns + AVOIDED_TIMEOUTS * self.timeout_ns;
         }
+        let is_full = report.space.is_some_and(|space| space.is_full);
+        store.full_since_ns = is_full.then(|| store.full_since_ns.unwrap_or(now.boot_ns));
         store.heard_ns = now.boot_ns;
         store.report = report;
     }
@@ -258,6 +252,7 @@ impl Reports {
     pub fn begin_pass(&mut self, map: &ClusterMap) {
         self.has_news = false;
         self.sizes.recount(map);
+        self.measure_room(map);
     }
 
     pub fn awaits_reset(&self, now: Now) -> bool {
@@ -272,17 +267,18 @@ impl Reports {
         })
     }
 
-    /// Updates [`Reports::room`], and the fields of `health` that follow from it.
-    pub fn measure_space(&mut self, map: &ClusterMap, now: Now, health: &mut Health) {
+    /// Fills in the fields of `health` that concern disk space.
+    pub fn judge_space(&mut self, map: &ClusterMap, now: Now, health: &mut Health) {
         let mut room = std::mem::take(&mut self.room);
-        room.update(map, self, now, health);
+        room.judge(map, self, now, health);
         self.room = room;
     }
 
-    /// Returns the new replicas whose tables the last report of their store may not count yet.
-    pub fn arrivals(&self) -> impl Iterator<Item = (StoreId, ShardId)> {
-        let is_counted = |store, epoch| self.stores.get(&store).is_some_and(|it| it.report.epoch > epoch);
-        self.joining.iter().filter(move |(key, epoch)| !is_counted(key.0, **epoch)).map(|(key, _)| *key)
+    /// Updates [`Room::disks`] for a plan. Call it after [`Reports::judge_space`].
+    pub fn measure_room(&mut self, map: &ClusterMap) {
+        let mut room = std::mem::take(&mut self.room);
+        room.measure(map, self);
+        self.room = room;
     }
 
     /// Returns the waiting stores to which the cluster's redundancy can now be confirmed.

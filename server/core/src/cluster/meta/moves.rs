@@ -7,7 +7,7 @@ use super::health::{Health, Reports};
 use super::replicas::{has_failed, has_majority, shards_of, state_of, with_role};
 use super::splits::Splits;
 use crate::planner::{self, Move, Obstacle, Reason};
-use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
 use ringkv_wire::ring::placement::balance_leaders;
 use ringkv_wire::ring::topology::{
@@ -94,8 +94,6 @@ pub(super) struct Started {
     pub is_waiting: bool,
     /// The shards that no node has space for.
     pub unplaced: Vec<ShardId>,
-    /// The nodes that replicas leave for their disk space.
-    pub short_of_space: Vec<NodeId>,
 }
 
 /// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
@@ -119,12 +117,6 @@ pub(super) fn start(
         }
         // Inherited tables would double the bytes to copy, and each split changes the balance again.
         if step.reason == Reason::Balance && splits.active_pools.contains(&step.shard.pool()) {
-            is_waiting = true;
-            continue;
-        }
-        // The replicas of a shard free deleted data at slightly different times. The first of their nodes would
-        // otherwise take replicas from the others, which are about to have space too.
-        if step.reason == Reason::Space && step.to.is_some_and(|to| reports.room.was_just_crowded(to.node)) {
             is_waiting = true;
             continue;
         }
@@ -153,12 +145,7 @@ pub(super) fn start(
         }
     }
     let unplaced = |obstacle| if let Obstacle::NoSpace { shards, .. } = obstacle { shards } else { Vec::new() };
-    let evictions = plan.batch.iter().filter(|step| step.reason == Reason::Space);
-    Started {
-        is_waiting,
-        short_of_space: evictions.filter_map(|step| Some(step.from?.node)).collect(),
-        unplaced: plan.obstacles.into_iter().flat_map(unplaced).collect(),
-    }
+    Started { is_waiting, unplaced: plan.obstacles.into_iter().flat_map(unplaced).collect() }
 }
 
 fn describe(step: &Move) -> String {

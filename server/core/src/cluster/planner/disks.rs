@@ -9,38 +9,18 @@ use std::cmp::Reverse;
 /// The space of each node, by index. All pools of a plan share it.
 pub struct Disks {
     nodes: Vec<Planned>,
-    /// For each watermark, the rooms at the last search that found no node. They are dropped when a room grows.
-    bounds: RefCell<[Option<RackRooms>; 3]>,
+    /// For each watermark, the rooms of the racks at the last search that found no node, the largest first. They rule
+    /// out a replica without a pass over the nodes, and are dropped when a room grows.
+    bounds: RefCell<[Option<Vec<RackRoom>>; 2]>,
     /// For each watermark, whether no room has changed since that search.
-    is_exact: Cell<[bool; 3]>,
+    is_exact: Cell<[bool; 2]>,
 }
 
-/// An upper bound for the room of a node in each rack. It rules out a replica without a pass over the nodes.
-pub struct RackRooms(Vec<RackRoom>);
-
+/// An upper bound for the room of a node in one rack.
 struct RackRoom {
     /// Any node of the rack.
     node: usize,
     bytes: i128,
-}
-
-impl RackRooms {
-    /// Collects the `room` of the nodes that are `open`.
-    pub fn new(racks: &Racks, open: &[bool], room: impl Fn(usize) -> i128) -> RackRooms {
-        let mut rooms = Vec::from_iter((0..open.len()).map(|node| RackRoom { node, bytes: 0 }));
-        for node in (0..open.len()).filter(|&node| open[node]) {
-            let rack = &mut rooms[racks.of(node)];
-            *rack = RackRoom { node, bytes: rack.bytes.max(room(node)) };
-        }
-        rooms.retain(|rack| rack.bytes > 0);
-        rooms.sort_unstable_by_key(|rack| Reverse(rack.bytes));
-        RackRooms(rooms)
-    }
-
-    /// Returns whether `bytes` may fit in a rack. `is_in_allowed_rack` is asked about one node of each rack.
-    pub fn may_fit(&self, bytes: i128, is_in_allowed_rack: impl Fn(usize) -> bool) -> bool {
-        self.0.iter().take_while(|rack| rack.bytes > bytes).any(|rack| is_in_allowed_rack(rack.node))
-    }
 }
 
 struct Planned {
@@ -51,7 +31,7 @@ struct Planned {
 }
 
 /// The room of a node that does not tell its space.
-pub const UNLIMITED_BYTES: i128 = i128::MAX / 2;
+const UNLIMITED_BYTES: i128 = i128::MAX / 2;
 
 impl Disks {
     pub fn new(nodes: &[&Node]) -> Disks {
@@ -60,17 +40,27 @@ impl Disks {
     }
 
     /// Returns false if `bytes` are known to fit below `mark` on no open node of an allowed rack.
+    /// `is_in_allowed_rack` is asked about one node of each rack.
     pub fn may_fit(&self, bytes: i128, mark: Watermark, is_in_allowed_rack: impl Fn(usize) -> bool) -> bool {
-        self.bounds.borrow()[mark as usize].as_ref().is_none_or(|rooms| rooms.may_fit(bytes, is_in_allowed_rack))
+        let Some(rooms) = &self.bounds.borrow()[mark as usize] else { return true };
+        rooms.iter().take_while(|rack| rack.bytes > bytes).any(|rack| is_in_allowed_rack(rack.node))
     }
 
-    /// Records the present rooms for [`Disks::may_fit`].
+    /// Records the present rooms of the nodes that are `open`, for [`Disks::may_fit`].
     pub fn update_bounds(&self, mark: Watermark, racks: &Racks, open: &[bool]) {
         let mut is_exact = self.is_exact.get();
-        if !std::mem::replace(&mut is_exact[mark as usize], true) {
-            self.bounds.borrow_mut()[mark as usize] = Some(RackRooms::new(racks, open, |node| self.room(node, mark)));
-            self.is_exact.set(is_exact);
+        if std::mem::replace(&mut is_exact[mark as usize], true) {
+            return;
         }
+        self.is_exact.set(is_exact);
+        let mut rooms = Vec::from_iter((0..open.len()).map(|node| RackRoom { node, bytes: 0 }));
+        for node in (0..open.len()).filter(|&node| open[node]) {
+            let rack = &mut rooms[racks.of(node)];
+            *rack = RackRoom { node, bytes: rack.bytes.max(self.room(node, mark)) };
+        }
+        rooms.retain(|rack| rack.bytes > 0);
+        rooms.sort_unstable_by_key(|rack| Reverse(rack.bytes));
+        self.bounds.borrow_mut()[mark as usize] = Some(rooms);
     }
 
     /// Returns the bytes that `node` can take before it reaches `mark`.

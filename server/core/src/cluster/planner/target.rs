@@ -240,12 +240,6 @@ impl<'a> Target<'a> {
         self.shards[shard].evicted.push(from);
     }
 
-    pub fn undo_eviction(&mut self, shard: usize, from: usize, to: usize) {
-        self.remove(shard, to);
-        self.add(shard, from);
-        self.shards[shard].evicted.retain(|node| *node != from);
-    }
-
     fn count_bytes(&self, shard: usize, node: usize, change: i128) {
         match self.shards[shard].store_on(node) {
             Some(_) => self.nodes.disks.remove(node, -change),
@@ -328,8 +322,7 @@ impl<'a> Target<'a> {
     /// Returns whether `shard` would have too few copies. A draining replica still counts as a copy.
     fn lacks_copies(&self, shard: usize) -> bool {
         let entry = &self.shards[shard];
-        let stays = |node: &usize| !entry.evicted.contains(node);
-        let copies = entry.replicas.iter().filter_map(|replica| self.nodes.host(replica)).filter(stays).count();
+        let copies = entry.replicas.iter().filter_map(|replica| self.nodes.host(replica)).count();
         let new_copies = entry.members.iter().filter(|&&node| entry.store_on(node).is_none()).count();
         copies + new_copies < usize::from(self.pool.replicas)
     }

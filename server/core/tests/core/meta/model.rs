@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub const REPLACE_AFTER_S: u64 = 20;
+/// The reserve of each node in [`Model::disk_bytes`].
+pub const RESERVE_BYTES: u64 = 10_000;
 const STEPS_PER_S: u64 = 4;
 
 pub fn profile(number: u32, stores: u16) -> NodeProfile {
@@ -40,6 +42,8 @@ pub struct Model {
     /// The size of each shard, and the free space of each store, bytes.
     pub sizes: BTreeMap<ShardId, u64>,
     pub free_bytes: Option<u64>,
+    /// The disk size of the nodes whose free space follows from their replicas. A copy takes its space at once.
+    pub disk_bytes: BTreeMap<NodeId, u64>,
     /// The shards whose replicas have inherited tables.
     pub rewriting: Vec<ShardId>,
     /// Revisions that stores report as settled without a reason.
@@ -90,6 +94,7 @@ impl Model {
             profiles: BTreeMap::new(),
             sizes: BTreeMap::new(),
             free_bytes: None,
+            disk_bytes: BTreeMap::new(),
             rewriting: Vec::new(),
             extra_settled,
             last_indexes: BTreeMap::new(),
@@ -213,6 +218,7 @@ impl Model {
             let is_unlisted = |profile: &&NodeProfile| map.node(store.node).is_some_and(|it| it.profile() != **profile);
             let profile = self.profiles.get(&store.node).filter(is_unlisted).cloned();
             let space = self.free_bytes.map(|free_bytes| SpaceReport { free_bytes, ..Default::default() });
+            let space = self.limited_space(store.node).or(space);
             let report = StoreReport { profile, sizes, rewriting, space, ..report };
             let full = self.full.contains(&store.node).then(|| SpaceReport { is_full: true, ..Default::default() });
             self.controller.on_report(self.now, store, StoreReport { space: full.or(report.space), ..report });
@@ -229,6 +235,14 @@ impl Model {
         if let Some(next) = out.propose {
             self.commit(next);
         }
+    }
+
+    fn limited_space(&self, node: NodeId) -> Option<SpaceReport> {
+        let disk_bytes = self.disk_bytes.get(&node)?;
+        let hosted = self.map.shards.iter().filter(|shard| shard.stores().any(|store| store.node == node));
+        let used_bytes = hosted.filter_map(|shard| self.sizes.get(&shard.id)).sum();
+        let free_bytes = disk_bytes.saturating_sub(used_bytes);
+        Some(SpaceReport { free_bytes, reserve_bytes: RESERVE_BYTES, ..SpaceReport::default() })
     }
 
     fn describe(&self, shard: &ShardInfo, store: StoreId) -> Replica {

@@ -4,6 +4,7 @@ use crate::planner::harness::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use ringkv_core::planner::{Cluster, Disk, Move, NodeState, Obstacle, Reason, Shard};
+use std::collections::BTreeSet;
 
 /// A cluster whose nodes have a reserve of 10% of their disks. The watermarks are thus at 80% and 85%.
 #[derive(Debug)]
@@ -47,6 +48,9 @@ impl Limited {
             if plan.moves.is_empty() {
                 return (done, plan.obstacles);
             }
+            let mut sources = BTreeSet::new();
+            let mut for_space = plan.batch.iter().filter(|step| step.reason == Reason::Space);
+            assert!(for_space.all(|step| sources.insert(step.from.map(|from| from.node))), "{plan:?}");
             assert!(!plan.batch.is_empty() && done.len() < 150, "the moves do not end: {plan:?}");
             for step in &plan.batch {
                 let Some(node) = step.to.map(|to| to.node.0 as usize - 1) else { continue };
@@ -85,47 +89,37 @@ fn small_shards_are_rebuilt_although_a_large_one_does_not_fit() {
 }
 
 #[test]
-fn small_replicas_make_room_for_a_large_one() {
+fn large_replica_that_fits_beside_no_others_is_reported_and_moves_to_a_new_node() {
     for has_died in [false, true] {
-        let mut limited = Limited::new(8, 700, 20);
+        let mut limited = Limited::new(8, 750, 20);
         let source = limited.hosts_of_first()[0];
+        limited.hosts_of_first().into_iter().for_each(|node| limited.disk_bytes[node] = 1_200);
         limited.disk_bytes[source] = 820;
         limited.cluster.nodes[source].state = if has_died { NodeState::Evacuating } else { NodeState::Active };
+        match &limited.settle().1[..] {
+            [Obstacle::NoSpace { shards, .. }] if has_died => assert_eq!(shards.len(), 1),
+            [Obstacle::AboveWatermark { nodes }] if !has_died => assert_eq!(nodes.len(), 1),
+            other => panic!("{other:?}"),
+        }
+        // The balancing must not take the new room first.
+        join(&mut limited.cluster, "", 100);
+        limited.disk_bytes.push(1_000);
         assert_eq!(limited.settle().1, []);
-        assert!(!limited.hosts_of_first().contains(&source));
+        assert!(limited.hosts_of_first().contains(&8));
     }
 }
 
 #[test]
-fn node_at_its_reserve_may_fill_others_up_to_the_high_watermark() {
-    let mut limited = Limited::new(4, 100, 100);
-    limited.disk_bytes = vec![1_300, 1_600, 1_600, 1_600];
-    assert_eq!(limited.settle().0.len(), 1);
-}
-
-#[test]
-fn many_replicas_that_fit_nowhere_do_not_hide_one_for_which_room_can_be_made() {
-    let mut cluster = equal(8, 1, 10);
-    let disk = Disk { usable_bytes: 970, reserve_bytes: 10, ..Disk::default() };
-    cluster.nodes.iter_mut().for_each(|node| node.disk = Some(disk));
-    cluster.nodes[0].disk = Some(Disk { reserve_bytes: 10_000, ..disk });
-    let shards = &mut cluster.pools[0].shards;
-    shards.iter_mut().for_each(|shard| shard.bytes = 1);
-    let mut crowded = shards.iter_mut().filter(|shard| hosts(shard).contains(&0));
-    crowded.by_ref().take(30).for_each(|shard| shard.bytes = 1_000_000);
-    crowded.next().unwrap().bytes = 1_000;
-    assert!(ringkv_core::planner::plan(&cluster).moves.iter().any(|step| step.bytes == 1_000));
-}
-
-#[test]
-fn two_nodes_do_not_make_room_on_each_other_forever() {
-    let mut limited = Limited::new(7, 0, 0);
-    limited.disk_bytes = vec![300, 1_800, 2_000, 1_700, 300, 600, 1_800];
-    let sizes = [88, 78, 11, 55, 736, 0, 17, 33, 44, 8, 88, 80, 68, 84, 1_089, 53];
-    limited.cluster.pools[0].shards.iter_mut().zip(sizes).for_each(|(shard, bytes)| shard.bytes = bytes);
-    limited.cluster.nodes[0].state = NodeState::Draining;
-    limited.settle();
-    assert_eq!(limited.used_bytes(0), 0);
+fn move_for_space_waits_for_a_running_move_from_its_node_unless_that_may_be_stuck() {
+    let mut cluster = Limited::new(6, 10, 10).cluster;
+    cluster.nodes[0].disk = Some(Disk { reserve_bytes: 100, ..Disk::default() });
+    let first = checked_plan(&cluster).batch;
+    let leaves = |step: &&Move| step.reason == Reason::Space;
+    assert_eq!(first.iter().filter(leaves).count(), 1);
+    start(&mut cluster, &first[..1]);
+    assert_eq!(checked_plan(&cluster).batch.iter().filter(leaves).count(), 0);
+    cluster.nodes[first[0].to.unwrap().node.0 as usize - 1].down = true;
+    assert_eq!(checked_plan(&cluster).batch.iter().filter(leaves).count(), 1);
 }
 
 proptest! {

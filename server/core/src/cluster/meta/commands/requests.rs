@@ -193,6 +193,7 @@ impl Controller {
             Command::Plan(assumed) => {
                 let health = self.assess(now, is_down);
                 self.passes += 1;
+                self.reports.measure_room(&self.map);
                 self.plan(now, &health, assumed)
             }
             Command::PlanRecovery { lost } => {
