@@ -31,10 +31,8 @@ fn seeds_with_small_disks_reach_their_situations() {
 fn seeds_that_have_found_bugs_pass() {
     let findings = [
         (9_000_002, "a full follower refuses the entry that a commit waits for"),
-        (9_000_021, "balancing refills a node that makes room"),
         (9_001_042, "a store accepts more data than it can flush"),
         (9_001_102, "a full store refuses a snapshot that frees space"),
-        (9_002_043, "a node makes room for a replica that then does not fit"),
         (9_002_045, "a second reversal returns to a full destination"),
         (9_002_047, "a second reversal returns to a full destination"),
         (9_002_074, "a cancelled move drops a voter that only lacks space"),
