@@ -32,7 +32,7 @@ impl<M: Mode> Client<M> {
     /// Takes a snapshot: the state of all keys at one instant between the start and the end of this call.
     ///
     /// It covers the client's keyspace, and the others of its pool. Taking it pauses the writes of the whole pool for
-    /// about one commit and one round trip, and for at most 500 ms plus 64 ms per 1,024 shards. No write fails.
+    /// about one commit and one round trip. The pause ends within about 1 s if this client dies. No write fails.
     /// **Snapshots are therefore meant for rare jobs**, such as reports and audits. At most 8 can be open in a pool.
     ///
     /// ```
@@ -112,7 +112,13 @@ impl<M: Mode> Snapshot<M> {
             let map = client.map().run(options).await?;
             match coordinator.step(&map, ttl_to_ms(limit.left()), std::mem::take(&mut replies)) {
                 ControlFlow::Continue(calls) if coordinator.needs_replies() => {
-                    replies = run_all(client.mode.calls()?, calls).await?;
+                    let mut running = run_all(client.mode.calls()?, calls).boxed();
+                    replies = loop {
+                        match client.wait_for(&mut running, Coordinator::renew_interval(&map)).await? {
+                            Some(replies) => break replies?,
+                            None => run_or_detach(&client, coordinator.renewals(), Duration::ZERO).await?,
+                        }
+                    };
                 }
                 ControlFlow::Continue(calls) => run_or_detach(&client, calls, limit.left()).await?,
                 ControlFlow::Break(handle) => return Snapshot::open(client, handle?, true),

@@ -8,9 +8,9 @@ use crate::ids::{ShardId, StoreId};
 use crate::msg::scan::ScanRequest;
 use bytes::Bytes;
 
-/// The longest time for which a hold pauses a shard's writes on a small and fast cluster, ms.
-pub const HOLD_MS: u64 = 500;
-/// The shortest lease of a pin that has not been renewed yet, ms.
+/// The lease of a hold on a small cluster, ms.
+pub const HOLD_MS: u64 = 1_000;
+/// The lease of a pin that has not been renewed yet, ms.
 pub const FIRST_LEASE_MS: u32 = 10_000;
 /// The longest lease of a pin, ms.
 pub const LEASE_MS_MAX: u32 = 3_600_000;
@@ -22,10 +22,10 @@ pub fn fan_out_ms(shards: usize) -> u64 {
     (shards as u64 / 1024 * 64).min(3_500)
 }
 
-/// Returns the time after which a hold ends by itself on a fast cluster with this number of `shards`, ms.
+/// Returns the lease of a hold on a cluster with this number of `shards`, ms. It does not depend on the commit time.
 ///
 /// ```
-/// assert_eq!([16, 32_768].map(ringkv_wire::msg::pin::hold_ms), [500, 2_548]);
+/// assert_eq!([16, 32_768].map(ringkv_wire::msg::pin::hold_ms), [1_000, 3_048]);
 /// ```
 pub fn hold_ms(shards: usize) -> u64 {
     HOLD_MS + fan_out_ms(shards)
@@ -65,7 +65,7 @@ pub enum PinStep {
     Take,
     /// The receiving replica pins its state, however old that is.
     TakeStale,
-    /// The receiving store restarts the lease of its pins.
+    /// The receiving store restarts the leases of its pins, and of their holds.
     Renew {
         /// The new lease, at most [`LEASE_MS_MAX`]. 0 releases the pins and ends their holds.
         lease_ms: u32,

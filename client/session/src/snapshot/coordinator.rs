@@ -4,11 +4,14 @@ use super::{PinLevel, PinSpec, PinnedShard, STORE_TIMEOUT_MS, SnapshotFailure, S
 use crate::scan::malformed_reply;
 use crate::{Call, Command, Completion, Error, ReadLevel};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
-use ringkv_wire::msg::pin::{FIRST_LEASE_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal, fan_out_ms};
+use ringkv_wire::msg::pin::{
+    FIRST_LEASE_MS, HOLD_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal, fan_out_ms,
+};
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use ringkv_wire::splitmix::SplitMix64;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::Duration;
 
 /// The first timeout of a step, ms. It outlasts an election, and the session's first attempt at a silent store.
 const STEP_TIMEOUT_MS: u64 = 3_000;
@@ -32,7 +35,8 @@ enum State {
     Ending(Result<SnapshotHandle, Error>),
 }
 
-/// Takes one snapshot. A driver calls [`Coordinator::step`] in a loop.
+/// Takes one snapshot. A driver calls [`Coordinator::step`] in a loop. While the calls of a step run, it starts the
+/// [`Coordinator::renewals`] at each [`Coordinator::renew_interval`].
 ///
 /// The driver may stop at any time, because holds and unrenewed pins end by themselves.
 #[derive(Debug)]
@@ -92,6 +96,20 @@ impl Coordinator {
         matches!(self.state, State::Asking(..))
     }
 
+    /// Returns the calls that renew the holds and the pins of the running step. The driver must not wait for them,
+    /// because a round trip may take longer than the lease of a hold.
+    pub fn renewals(&self) -> Vec<Call> {
+        match &self.state {
+            State::Asking(handle, step) if *step != PinStep::Probe => handle.set_leases(FIRST_LEASE_MS, usize::MAX),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the time between two [`Coordinator::renewals`]. Like the lease of a hold, it grows with the cluster.
+    pub fn renew_interval(map: &ClusterMap) -> Duration {
+        Duration::from_millis(HOLD_MS / 4 + fan_out_ms(map.shards.len()) / 2)
+    }
+
     fn start_round(&mut self, map: &ClusterMap, left_ms: u64) -> Next {
         if let Some(failure) = self.failure.take_if(|_| left_ms == 0) {
             return Break(Err(Error::Snapshot(Box::new(failure))));
@@ -144,7 +162,7 @@ impl Coordinator {
     fn ask(&mut self, handle: SnapshotHandle, step: PinStep, left_ms: u64) -> Vec<Call> {
         let step_ms = STEP_TIMEOUT_MS + CONNECT_FACTOR * fan_out_ms(handle.shards.len());
         let timeout_ms = Some(match step {
-            // The leaders bound a hold by their commit times. Giving up earlier would waste the pause of all shards.
+            // The leaders bound the renewals of a hold. Giving up earlier would waste the pause of all shards.
             PinStep::Hold => left_ms.max(1),
             PinStep::TakeStale => (self.backoff * handle.store_timeout_ms()).min(left_ms.max(STORE_TIMEOUT_MS)),
             _ => left_ms.clamp(1, self.backoff * step_ms),

@@ -6,13 +6,17 @@ use crate::checker::snapshots::{check_pins, check_rows};
 use crate::model::VIOLATION;
 use crate::world::cluster::KEYSPACE;
 use crate::world::rng::SimRng;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use ringkv_session::scan::{Row, ScanMerge, ScanSpec, ScanStep};
 use ringkv_session::snapshot::{Coordinator, PinLevel, PinSpec, SnapshotHandle};
 use ringkv_session::{Call, Command, Completion, Error};
+use ringkv_shard::host::HostExt;
+use ringkv_wire::msg::pin::HOLD_MS;
 use ringkv_wire::range::KeyRange;
-use ringkv_wire::ring::topology::DEFAULT_POOL;
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL};
+use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -27,17 +31,23 @@ pub struct SnapshotReader {
     caller: Caller,
     rng: SimRng,
     timeout_ms: u64,
+    renews_holds: Cell<bool>,
 }
 
 impl SnapshotReader {
     /// Creates a reader. No other reader may have the same random numbers.
     pub fn new(caller: Caller, rng: SimRng) -> SnapshotReader {
-        SnapshotReader { caller, rng, timeout_ms: TIMEOUT_MS }
+        SnapshotReader { caller, rng, timeout_ms: TIMEOUT_MS, renews_holds: Cell::new(true) }
     }
 
     /// Sets the timeout of taking a snapshot, and of each page.
     pub fn timeout_ms(self, timeout_ms: u64) -> SnapshotReader {
         SnapshotReader { timeout_ms, ..self }
+    }
+
+    /// Makes the reader renew no hold, like a client of release 0.3 or one that is paused.
+    pub fn without_hold_renewals(self) -> SnapshotReader {
+        SnapshotReader { renews_holds: Cell::new(false), ..self }
     }
 
     /// Takes a snapshot, reads it and releases it. Returns the problem if any of that fails.
@@ -60,11 +70,12 @@ impl SnapshotReader {
                 return;
             }
             let level = *rng.pick(&[PinLevel::Snapshot, PinLevel::Snapshot, PinLevel::Shard, PinLevel::Stale]);
-            // Uneven delays let writes fall between the cuts, and the long ones let holds expire.
-            let delay_ms = *rng.pick(&[0, 0, 0, 5, 30, 30, 30, 700]);
+            // Uneven delays let writes fall between the cuts, and the long ones stand for a paused client, whose holds expire.
+            let delay_ms = *rng.pick(&[0, 0, 0, 5, 30, 30, 30, HOLD_MS + 200]);
             let delay = async |_: &Call| exec.sleep(rng.below(2) * delay_ms * MS).await;
             let is_audited = workload.has_transactions && level == PinLevel::Snapshot;
             let call = is_audited.then(|| self.caller.history.timestamp());
+            self.renews_holds.set(delay_ms < HOLD_MS);
             let taken = self.take(level, delay).await;
             if level == PinLevel::Snapshot {
                 checker.count(if taken.is_ok() { "read_snapshots" } else { "read_snapshots_failed" });
@@ -116,7 +127,7 @@ impl SnapshotReader {
         join_all(calls.into_iter().map(|call| self.caller.client.submit(call))).await
     }
 
-    /// Takes and checks the pins of all shards. Each call of the coordinator first waits for `delay`.
+    /// Takes and checks the pins of all shards. Each call of a step first waits for `delay`.
     pub async fn take(&self, level: PinLevel, delay: impl AsyncFn(&Call)) -> Result<SnapshotHandle, Error> {
         let client = &self.caller.client;
         let exec = self.caller.client.host().exec();
@@ -132,13 +143,32 @@ impl SnapshotReader {
             let Completion::Map(map) = client.call(Command::Map, TIMEOUT_MS, None).await else {
                 unreachable!("a map call must complete with a map result")
             };
-            match coordinator.step(&*map?, self.timeout_ms.saturating_sub((exec.now_ns() - start_ns) / MS), replies) {
-                ControlFlow::Continue(calls) => replies = join_all(calls.into_iter().map(&submit)).await,
+            let map = map?;
+            match coordinator.step(&map, self.timeout_ms.saturating_sub((exec.now_ns() - start_ns) / MS), replies) {
+                ControlFlow::Continue(calls) => {
+                    replies = self.run_step(&coordinator, &map, join_all(calls.into_iter().map(&submit))).await
+                }
                 ControlFlow::Break(handle) => break handle?,
             }
         };
         self.report(check_pins(&self.caller.history.checker().model(), &handle, level, start_ns));
         Ok(handle)
+    }
+
+    /// Waits for the calls of a step, and renews its holds meanwhile.
+    async fn run_step<F: Future>(&self, coordinator: &Coordinator, map: &ClusterMap, calls: F) -> F::Output {
+        let host = self.caller.client.host();
+        let interval_ns = Coordinator::renew_interval(map).as_nanos() as u64;
+        let mut calls = pin!(calls);
+        loop {
+            if let Either::Left((replies, _)) = select(&mut calls, pin!(host.exec().sleep(interval_ns))).await {
+                return replies;
+            }
+            for call in coordinator.renewals().into_iter().filter(|_| self.renews_holds.get()) {
+                let client = self.caller.client.clone();
+                host.spawn(async move { _ = client.submit(call).await });
+            }
+        }
     }
 
     /// Runs and checks a scan, which must have values and no limit.

@@ -2,6 +2,7 @@
 
 use crate::canaries::api::queries::IgnoresExpiredHolds;
 use crate::harness::{CALL_MS, Harness, KEYS, MS, SHARD, Setup};
+use kvsim::faults::lasting::LastingFault;
 use kvsim::workload::snapshot::{LEASE, SnapshotReader};
 use kvsim::workload::stale_read_probe::key_per_shard;
 use kvsim::world::flaw::{always, flawed_runner};
@@ -74,6 +75,21 @@ impl Harness {
 
     fn pin_use(&self) -> Vec<PinUse> {
         self.survey().replies.values().flatten().map(|status| status.pins).collect()
+    }
+
+    fn has_hold(&self) -> bool {
+        self.cluster.views().iter().any(|view| view.queues.holds > 0)
+    }
+
+    /// Puts a key every 50 ms until the end of the test, so that a hold that ends early fails its round.
+    fn keep_writing(&self) {
+        let caller = self.caller.clone();
+        self.spawn(async move {
+            loop {
+                assert!(caller.put("k0", 10, CALL_MS).await, "a hold must not fail a write");
+                caller.client.host().exec().sleep(50 * MS).await;
+            }
+        });
     }
 
     /// Overwrites all keys, and compacts the tables of all nodes.
@@ -201,7 +217,7 @@ fn pin_is_lost_once_all_its_stores_have_restarted() {
 }
 
 #[test]
-fn client_that_dies_during_a_hold_blocks_no_write_for_1_s() {
+fn client_that_dies_during_a_hold_blocks_writes_for_one_lease() {
     let harness = setup(1).start();
     let cluster = &harness.cluster;
     let reader = harness.snapshot_reader();
@@ -210,23 +226,76 @@ fn client_that_dies_during_a_hold_blocks_no_write_for_1_s() {
     assert!(harness.run_until(CALL_MS, || harness.counter("holds") == 1));
     cluster.exec.kill(group);
     assert!(harness.get(0, 100), "reads go on");
-    assert!(harness.put_with_timeout("k0", 10, 700));
+    assert!(harness.put_with_timeout("k0", 10, HOLD_MS + 200));
     assert_eq!(["writes_held", "holds_expired"].map(|name| harness.counter(name)), [1, 1]);
 
     let reader = harness.snapshot_reader();
     let retry = async move { _ = reader.take(PinLevel::Snapshot, async |_| ()).await };
     cluster.exec.spawn(cluster.exec.new_group(), retry);
-    harness.sleep(8 * HOLD_MS);
-    assert_eq!(harness.counter("holds"), 1, "holds take at most 10% of the time");
+    harness.sleep(4_000);
+    assert_eq!(harness.counter("holds"), 1, "a gap follows the hold");
     harness.sleep(2 * u64::from(FIRST_LEASE_MS));
     assert_eq!(harness.pin_use(), [PinUse::default(); 3]);
     harness.verify();
 }
 
+#[test]
+fn hold_of_a_lost_client_ends_soon_although_all_disks_have_stalled() {
+    for (fate, limit_ms) in [("killed", 100), ("paused", 1_100), ("partitioned", 1_100)] {
+        let harness = setup(1).start();
+        let cluster = &harness.cluster;
+        let machine = cluster.net.add_machine();
+        let caller = harness.new_caller(machine);
+        let group = caller.client.host().group();
+        harness.keep_writing();
+        for n in 0..3 {
+            harness.spawn(LastingFault::HungDisk.inject(cluster.clone(), n, cluster.exec.now_ns() + 3_000 * MS));
+        }
+        harness.sleep(2_000);
+        let reader = SnapshotReader::new(caller, SimRng::new(1, Stream::Client, 1));
+        cluster.exec.spawn(group, async move { _ = reader.take(PinLevel::Snapshot, async |_| ()).await });
+        assert!(harness.run_until(500, || harness.counter("holds") == 1), "the hold must begin during the stall");
+        harness.sleep(300);
+        assert!(harness.has_hold());
+        match fate {
+            "partitioned" => harness.cut(machine, 0..3, true),
+            _ => cluster.exec.kill(group),
+        }
+        if fate == "killed" {
+            cluster.net.process_died(group, false);
+        }
+        harness.sleep(limit_ms);
+        assert!(!harness.has_hold(), "the hold has outlasted its {fate} client");
+        assert!(harness.put_with_timeout("k1", 10, 2_000));
+        harness.check_history();
+    }
+}
+
+#[test]
+fn clients_that_renew_and_retake_holds_for_ever_leave_half_of_the_time_to_writes() {
+    let harness = setup(1).start();
+    harness.keep_writing();
+    let never_resume = async |call: &Call| {
+        if is_step(call, SHARD, PinStep::Resume) {
+            std::future::pending::<()>().await;
+        }
+    };
+    let is_held = Vec::from_iter((0..260).map(|_| {
+        let reader = harness.snapshot_reader().timeout_ms(50);
+        harness.spawn(async move { reader.take(PinLevel::Snapshot, never_resume).await });
+        harness.sleep(100);
+        harness.has_hold()
+    }));
+    let holds = Vec::from_iter(is_held.split(|&it| !it).map(<[bool]>::len).filter(|&steps| steps > 0));
+    assert!(holds.len() >= 3 && holds[..3].iter().all(|steps| (35..=41).contains(steps)), "{holds:?}");
+    assert!(holds.iter().sum::<usize>() <= is_held.len() / 2, "{holds:?}");
+    harness.check_history();
+}
+
 /// The hold of one shard expires. A put goes to that shard, and then one to the other shard, which is cut last.
 fn write_between_the_cuts(setup: Setup) {
     let harness = setup.start();
-    let reader = harness.snapshot_reader();
+    let reader = harness.snapshot_reader().without_hold_renewals();
     let caller = harness.caller.clone();
     let keys = key_per_shard(&harness.cluster.map(), "p");
     let is_first = Cell::new(true);
@@ -245,18 +314,22 @@ fn write_between_the_cuts(setup: Setup) {
 }
 
 #[test]
-fn client_that_needs_longer_than_a_hold_succeeds_in_its_second_round() {
+fn slow_clients_need_one_round_and_do_not_keep_out_each_other() {
     let harness = setup(1).start();
-    let caller = harness.caller.clone();
-    let exec = harness.cluster.exec.clone();
-    exec.spawn(exec.new_group(), async move {
-        while caller.put("k0", 10, CALL_MS).await {
-            caller.client.host().exec().sleep(50 * MS).await;
-        }
-    });
-    let reader = harness.snapshot_reader().timeout_ms(CALL_MS);
-    harness.run(async move { reader.take(PinLevel::Snapshot, async |_| exec.sleep(800 * MS).await).await }).unwrap();
-    assert_eq!(["holds", "holds_expired"].map(|name| harness.counter(name)), [2, 1]);
+    harness.keep_writing();
+    for (renews, delay_ms) in [(true, 2_500), (false, 400), (true, 2_500)] {
+        let exec = harness.cluster.exec.clone();
+        let delay = async move |call: &Call| {
+            if is_step(call, SHARD, PinStep::Resume) {
+                exec.sleep(delay_ms * MS).await;
+            }
+        };
+        let reader = harness.snapshot_reader().timeout_ms(10_000);
+        let reader = if renews { reader } else { reader.without_hold_renewals() };
+        harness.run(async move { reader.take(PinLevel::Snapshot, delay).await }).unwrap();
+    }
+    assert_eq!(["holds", "holds_expired"].map(|name| harness.counter(name)), [3, 0]);
+    harness.check_history();
 }
 
 #[test]
@@ -325,31 +398,5 @@ fn stale_pin_reads_the_most_advanced_replica_without_a_leader() {
     assert_eq!((harness.pin_failure(PinLevel::Shard).shard, harness.counter("holds")), (SHARD, 0));
     assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Stale)), Ok(KEYS + 1));
     assert_eq!((harness.counter("pins_taken"), harness.view(behind).unwrap().queues.pins), (2, 0));
-    harness.check_history();
-}
-
-#[test]
-fn long_pause_of_a_late_client_does_not_delay_the_snapshots_of_others() {
-    let harness = setup(1).start();
-    let exec = harness.cluster.exec.clone();
-    let writer = harness.caller.clone();
-    let delay = async move |call: &Call| {
-        if is_step(call, SHARD, PinStep::Resume) {
-            // The write enters the log as soon as a hold expires, which fails that round.
-            futures_util::future::join(writer.put("k0", 10, 2_000), exec.sleep(2_500 * MS)).await;
-        }
-    };
-    let take_late = |timeout_ms| {
-        let reader = harness.snapshot_reader().timeout_ms(timeout_ms);
-        let delay = delay.clone();
-        harness.run(async move { reader.take(PinLevel::Snapshot, delay).await })
-    };
-    take_late(30_000).expect("the second hold is longer");
-    assert_eq!(harness.counter("holds_expired"), 1);
-
-    let caller = harness.new_caller(harness.cluster.net.add_machine());
-    let other = SnapshotReader::new(caller, SimRng::new(1, Stream::Client, 1)).timeout_ms(10_000);
-    harness.run(async move { other.take(PinLevel::Snapshot, async |_| ()).await }).expect("only the usual gap applies");
-    take_late(10_000).expect_err("the next long hold must wait for its own gap");
     harness.check_history();
 }

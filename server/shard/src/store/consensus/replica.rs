@@ -3,11 +3,10 @@
 //! The fields are visible only inside `consensus`. The rest of the store uses the accessors.
 
 use crate::digest::DigestMeta;
-use crate::host::ConnId;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::{corruption_error, session_records};
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight, Sweeps};
-use crate::store::consensus::requests::hold::HoldShare;
+use crate::store::consensus::requests::hold::LastHold;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
 use crate::store::consensus::requests::write::{AcceptedWrite, OpenEntry};
@@ -125,13 +124,7 @@ pub(super) struct LeaderTimers {
     pub(super) has_reported_lead: bool,
     /// Earliest time of the next `Watch` proposal, boot ns.
     pub(super) next_watch_proposal_ns: u64,
-    /// Earliest time of the next hold, boot ns.
-    pub(super) next_hold_ns: u64,
-    /// Earliest time of the next hold that may exceed the usual limit, boot ns.
-    pub(super) next_extension_ns: u64,
-    /// The connection whose hold has last exceeded that limit.
-    pub(super) extended_for: Option<ConnId>,
-    pub(super) hold_share: HoldShare,
+    pub(super) last_hold: LastHold,
 }
 
 /// A copy of a replica's state, for status reports.

@@ -107,8 +107,7 @@ impl Store {
         for (shard, id) in self.integrity.lineage.record().stopped() {
             self.pins.remove_if(|pin| pin.replica == ReplicaKey { shard, id });
         }
-        let hold_ns = self.consensus.holds.limit_ns(now, &self.env);
-        self.pins.tick(&self.env, hold_ns, self.wal.lacks_space(&self.env), &mut self.counters);
+        self.pins.tick(&self.env, self.wal.lacks_space(&self.env), &mut self.counters);
         self.reconciler().delete_unused_files();
         if let Err(error) = self.wal.storage.check_files().and_then(|()| self.env.engine.check_files()) {
             self.fail(now, error);

@@ -34,8 +34,7 @@ pub(in crate::store) struct Pin {
     is_beyond_limit: bool,
     /// The start of the lease, boot ns.
     renewed_ns: u64,
-    /// `None` until the client has renewed the pin.
-    lease_ms: Option<u32>,
+    lease_ms: u32,
 }
 
 impl Pin {
@@ -57,7 +56,7 @@ impl Pin {
             tenant,
             is_beyond_limit: false,
             renewed_ns: now.boot_ns,
-            lease_ms: None,
+            lease_ms: FIRST_LEASE_MS,
         }
     }
 }
@@ -139,9 +138,9 @@ impl Pins {
         let ended = self.0.extract_if((shard, id)..=(last, id), |_, pin| {
             if pin.at.id == id {
                 pin.renewed_ns = now.boot_ns;
-                pin.lease_ms = Some(lease_ms);
+                pin.lease_ms = lease_ms;
             }
-            pin.lease_ms == Some(0)
+            pin.lease_ms == 0
         });
         ended.for_each(drop);
     }
@@ -152,14 +151,9 @@ impl Pins {
     }
 
     /// Drops the pins whose lease has ended, and those whose memory or disk space the store needs.
-    ///
-    /// The first lease outlasts a hold of `hold_ns` and the client's next two steps. It follows the present limit of a
-    /// hold, or a store whose disk has hung would keep the pins of long finished snapshots for minutes.
-    pub(in crate::store) fn tick(&mut self, env: &Env, hold_ns: u64, lacks_space: bool, counters: &mut StoreCounters) {
+    pub(in crate::store) fn tick(&mut self, env: &Env, lacks_space: bool, counters: &mut StoreCounters) {
         let now_ns = env.timing.iteration_start().boot_ns;
-        let first_lease_ns = (u64::from(FIRST_LEASE_MS) * 1_000_000).max(2 * hold_ns);
-        let lease_ns = |pin: &Pin| pin.lease_ms.map_or(first_lease_ns, |ms| u64::from(ms) * 1_000_000);
-        counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + lease_ns(pin));
+        counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + u64::from(pin.lease_ms) * 1_000_000);
         if !is_memory_used_up(env) {
             self.0.values_mut().for_each(|pin| pin.is_beyond_limit = false);
         }

@@ -195,8 +195,8 @@ impl TransactionHandler<'_> {
                 }
                 Waiting::Hold { read, .. } => {
                     // The failed drain has paused transactions as a hold does, so the same gap follows it.
-                    let timers = &mut self.shards[slot].replica.leader_timers;
-                    timers.space_out_holds(now, read.reply_to.tenant, read.reply_to.received_ns, self.env.commit_time);
+                    let last_hold = &mut self.shards[slot].replica.leader_timers.last_hold;
+                    last_hold.on_end(now, read.reply_to.tenant, read.reply_to.received_ns);
                     self.queries().answer_step(Some(slot), read.reply_to, Ok(PinReply::Refused(Refusal::Locked)));
                 }
                 Waiting::Pin { reply_to, query } if is_ready => self.queries().serve_pin_request(slot, reply_to, query),

@@ -128,7 +128,7 @@ impl Store {
         Ok(())
     }
 
-    /// A hold ends by itself as soon as a real one. Unlike that, it never becomes longer for a late client.
+    /// A hold has the lease of a real one. Unlike that, it ignores renewals.
     fn pin(&self, shard: ShardId, PinRequest { id, step }: PinRequest) -> PinReply {
         let now = now();
         let mut progress = self.node.shared.progress.borrow_mut();

@@ -48,6 +48,8 @@ impl QueryHandler<'_> {
                 self.pins.renew(now, query.shard, id, lease_ms);
                 if lease_ms == 0 {
                     self.consensus.holds.end(query.shard, id);
+                } else {
+                    self.consensus.holds.renew(now, query.shard, id, self.env);
                 }
                 self.answer_step(None, read.reply_to, Ok(PinReply::Done));
                 return Ok(None);
@@ -65,9 +67,6 @@ impl QueryHandler<'_> {
                 // Writes need not wait for ReadIndex. It proves afterwards that no other leader had a longer log now.
                 if let Some(pin) = self.pins.find(query.shard, id) {
                     pin.was_last |= pin.replica == state.key() && pin.at.index == state.replica.raft.last_index();
-                    if !pin.was_last && pin.cut_term == Some(state.replica.term()) {
-                        self.consensus.holds.on_late_resume(now, pin.taken.boot_ns);
-                    }
                 }
                 self.consensus.holds.end(query.shard, id);
                 return Ok(Some(read));
@@ -95,8 +94,7 @@ impl QueryHandler<'_> {
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
-            let timers = &self.shards[slot].replica.leader_timers;
-            self.consensus.holds.start(now, shard, id, read.reply_to, self.env, timers);
+            self.consensus.holds.start(now, shard, id, read.reply_to, self.env);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;
@@ -136,15 +134,16 @@ impl QueryHandler<'_> {
     /// Checks whether the leader would accept a hold.
     fn probe(&mut self, now: Now, slot: Slot, request: ReplyTo) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
-        self.shards[slot].replica.leader_timers.hold_share.on_request(now, request.tenant);
+        self.shards[slot].replica.leader_timers.last_hold.on_request(now, request.tenant);
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
         if !replica.raft.is_log_time_current(now) {
             return Err(Status::Busy);
         }
+        let has_gap_ended = replica.leader_timers.last_hold.allows_next(now, request.tenant, self.env.commit_time);
         let refusal = if self.wal.lacks_space(self.env) || replica.group.view.lacks_space {
             Some(Refusal::NoSpace)
-        } else if self.consensus.holds.id_of(shard).is_some() || !replica.leader_timers.allows_hold(now, request) {
+        } else if self.consensus.holds.id_of(shard).is_some() || !has_gap_ended {
             Some(Refusal::HeldRecently)
         } else if self.consensus.transactions.oldest_lock(now.boot_ns, shard).is_some_and(|lock| lock.is_stuck) {
             Some(Refusal::Locked)
