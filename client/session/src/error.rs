@@ -58,7 +58,10 @@ pub enum Error {
     #[error("the command wrote nothing, because {0}")]
     Aborted(Abort),
     /// A read-modify-write has written nothing, because other writes kept changing the key until its timeout.
-    #[error("other writes kept changing the key until the timeout (not applied); retry, or raise the timeout")]
+    #[error(
+        "other writes kept changing the keys until the timeout (not applied); retry, or raise the timeout. They wait \
+         only for a token with `write`, so a reader without it should use a snapshot, such as `kvctl scan --snapshot`"
+    )]
     Contended,
     /// Another owner held the lock until the timeout.
     #[error("another owner holds the lock; retry later, or wait longer")]

@@ -1,6 +1,7 @@
-//! The shards that a scan or a watch must read, and their successors after a split.
+//! The shards that a scan or a watch must read, and their successors after a split. Also the rights of a client.
 
 use crate::{Error, Outcome, Part};
+use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::{Routing, key_hash, position};
@@ -16,6 +17,18 @@ pub(crate) struct RingScope {
     /// The position of all keys, if they share a routing key.
     pub only: Option<Position>,
     part: Part,
+}
+
+/// Checks that the client's token has `right` on `keyspace`. A client's `map` lists only its own token.
+#[inline]
+pub(crate) fn check_right(map: &ClusterMap, keyspace: KeyspaceId, right: Right) -> Result<(), Error> {
+    let Some([own]) = map.security.as_ref().map(|security| &security.tokens[..]) else { return Ok(()) };
+    match map.keyspaces.iter().find(|info| info.id == keyspace) {
+        Some(info) if !own.allows(right, Some(&info.name)) => {
+            Err(Error::Forbidden(Box::new(Grant::keyspace(right, &info.name))))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the keyspace of a scan or a watch, if it exists and `range` is valid.

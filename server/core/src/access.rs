@@ -18,7 +18,6 @@ use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction;
-use ringkv_wire::transaction::turn::Reservation;
 use std::fmt;
 
 pub use ringkv_wire::access::Transport;
@@ -269,9 +268,6 @@ fn check_query(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), 
     if query.kind == QueryKind::Transaction && !token.allows(Right::Write, None) {
         let (_, transaction) = transaction::decode_request(query.payload).map_err(malformed)?;
         return transaction.rights().into_iter().try_for_each(|(id, right)| require_on(map, token, right, [id]));
-    }
-    if query.kind == QueryKind::Turn && Reservation::decode(query.payload).map_err(malformed)?.writes {
-        return require_on(map, token, Right::Write, [query.keyspace]);
     }
     require_on(map, token, query.kind.right(), [query.keyspace])
 }

@@ -46,15 +46,15 @@ impl QueryKind {
         matches!(self, QueryKind::Watch | QueryKind::Lock | QueryKind::Turn)
     }
 
-    /// Returns the right that such a query needs on its keyspace. A waiter for a lock can delay writers.
+    /// Returns the right that such a query needs on its keyspace. A waiter for a lock or a turn can delay writers.
     ///
     /// A pin can delay the writers of other keyspaces too. The right to read all keyspaces also allows it. A
     /// transaction needs [further rights](crate::transaction::Transaction::rights).
     pub fn right(self) -> Right {
         match self {
             QueryKind::Scan | QueryKind::PinnedScan | QueryKind::Watch => Right::Read,
-            QueryKind::Transaction | QueryKind::Validate | QueryKind::Turn => Right::Read,
-            QueryKind::Lock => Right::Write,
+            QueryKind::Transaction | QueryKind::Validate => Right::Read,
+            QueryKind::Lock | QueryKind::Turn => Right::Write,
             QueryKind::Pin => Right::Admin,
         }
     }

@@ -41,7 +41,7 @@ pub struct Reservation {
     pub wait_ms: u16,
     /// The time for which the owner wants to hold the keys, ms. The leader limits it.
     pub duration_ms: u32,
-    /// Whether the owner writes the keyspace, in any shard. The request then needs the right to write.
+    /// Whether the owner writes the keyspace, in any shard.
     pub writes: bool,
     /// Whether the owner does not even share the keys that it only reads.
     pub is_alone: bool,

@@ -17,7 +17,8 @@ use crate::call::{CallId, Completion};
 use crate::conns::diagnosis::Endpoint;
 use crate::conns::{ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
-use ringkv_wire::access::{Grant, Right};
+use crate::scope::check_right;
+use ringkv_wire::access::Right;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Kind, Message};
@@ -112,14 +113,7 @@ impl MapState {
     /// A store refuses a request as a whole, so one forbidden key would fail the keys of other calls too.
     #[inline]
     pub fn check_right(&self, keyspace: KeyspaceId, right: Right) -> Result<(), Error> {
-        let Some(map) = &self.current else { return Ok(()) };
-        let Some([own]) = map.security.as_ref().map(|security| &security.tokens[..]) else { return Ok(()) };
-        match map.keyspaces.iter().find(|info| info.id == keyspace) {
-            Some(info) if !own.allows(right, Some(&info.name)) => {
-                Err(Error::Forbidden(Box::new(Grant::keyspace(right, &info.name))))
-            }
-            _ => Ok(()),
-        }
+        self.current.as_ref().map_or(Ok(()), |map| check_right(map, keyspace, right))
     }
 
     /// Schedules a refresh.

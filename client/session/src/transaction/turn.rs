@@ -13,7 +13,7 @@
 
 use super::ending::last_command;
 use super::footprint::{Footprint, Forecast};
-use crate::scope::RingScope;
+use crate::scope::{RingScope, check_right};
 use crate::{Call, Command, Completion, ReadLevel};
 use bytes::Bytes;
 use ringkv_wire::command::{self, Check, Condition};
@@ -138,11 +138,12 @@ impl TurnState {
                 self.requests.entry((shard, *keyspace)).or_default().ranges.push(range.clone());
             }
         }
+        // One refused request would cost the turn in the keyspaces that the token may write.
+        self.requests.retain(|&(_, keyspace), _| check_right(map, keyspace, QueryKind::Turn.right()).is_ok());
         for ((_, keyspace), request) in &mut self.requests {
             debug_assert!(!request.keys.is_empty() || !request.ranges.is_empty(), "a request must reserve something");
             request.owner = self.owner;
             request.duration_ms = self.slowest_run_ms.saturating_mul(DURATION_FACTOR).try_into().unwrap_or(u32::MAX);
-            // The flag needs the right to write, which a token may have for only some of the keyspaces.
             request.writes = written.contains(keyspace);
         }
         if !self.requests.is_empty() {
@@ -250,5 +251,39 @@ impl TurnState {
         let request = Reservation { step: TurnStep::End, owner: self.owner, ..Reservation::default() };
         let targets = std::mem::take(&mut self.requests).into_keys();
         targets.map(|(shard, keyspace)| call(shard, keyspace, &request, left_ms.min(OPTIONAL_MS_MAX))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::access::{Grant, Right, Security, TokenHash, TokenInfo};
+    use ringkv_wire::ids::{ClusterId, NodeId};
+    use ringkv_wire::ring::hash::Routing;
+    use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo, PoolInfo};
+
+    #[test]
+    fn turn_covers_only_the_keyspaces_that_the_token_may_write() {
+        let node = NodeInfo::new(NodeId(1), "db1:7000".parse().unwrap(), 1);
+        let keyspaces = [(1, "orders"), (2, "prices")].map(|(id, name)| KeyspaceInfo {
+            id: KeyspaceId(id),
+            name: name.into(),
+            pool: 1,
+            routing: Routing::Whole,
+            watch: None,
+            eventual: None,
+        });
+        let pool = PoolInfo { id: 1, replicas: 1, shard_bits: 0, eventual: None };
+        let mut map = ClusterMap::from_members(ClusterId([1; 16]), &[node], &keyspaces, &[pool]);
+        let mut run = Footprint::of_keys(KeyspaceId(1), ["key".into()], false);
+        run.keys.extend(Footprint::of_keys(KeyspaceId(2), ["key".into()], false).keys);
+        for (right, expected_calls) in [(Right::Read, 0), (Right::Write, 1)] {
+            let grants = vec![Grant::keyspace(right, "orders"), Grant::keyspace(Right::Read, "prices")];
+            let tokens = vec![TokenInfo::new("app".into(), TokenHash([0; 32]), grants)];
+            map.security = Some(Security { tokens, ..Security::default() }.into());
+            let mut state = TurnState::default();
+            state.on_conflict(&map, run.clone(), 1, 1_000, 7);
+            assert_eq!(state.calls(1_000).len(), expected_calls);
+        }
     }
 }

@@ -37,7 +37,8 @@ const DROPPED: &str = "ERR the proxy's keyspace was dropped; create it again wit
 impl Failure {
     /// A command has met a conflict in each of its attempts.
     pub const CONTENDED: Failure = Failure::Text(Cow::Borrowed(
-        "NOTAPPLIED other clients changed the keys during every attempt until the timeout; retry later",
+        "NOTAPPLIED other clients changed the keys during every attempt until the timeout; retry later. They wait only \
+         for a token with `write`, so a reader without it should use `kvctl scan --snapshot`",
     ));
     /// The keyspace of database 0 does not exist.
     pub const DROPPED: Failure = Failure::Text(Cow::Borrowed(DROPPED));

@@ -54,6 +54,21 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
 }
 
 #[test]
+fn contended_reader_gets_no_turn_and_is_advised_to_use_a_snapshot() {
+    let secured = Secured::start(1);
+    let writer = secured.client(secured.admin_token(), "orders").unwrap();
+    let reader = secured.client(secured.create_token("reader", "read:orders", None), "orders").unwrap();
+    // With a turn, the put would wait until the run had committed.
+    let overtaken = reader.transact(|tx| {
+        tx.scan("stock/").wait()?;
+        writer.put("stock/tea", "5").timeout(TIMEOUT).wait().map(drop)
+    });
+    let error = overtaken.timeout(std::time::Duration::from_secs(3)).wait().unwrap_err();
+    assert_eq!(error.kind(), ringkv::ErrorKind::Contended, "{error}");
+    assert!(error.to_string().contains("snapshot"), "{error}");
+}
+
+#[test]
 fn refused_credential_is_reported_at_once_and_without_its_secret() {
     let secured = Secured::start(1);
     let wrong = Token::generate(rand::random());

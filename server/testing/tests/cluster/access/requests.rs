@@ -170,7 +170,7 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             format!("{kind:?}"),
             encoded(|out| request.encode(out)),
             match kind {
-                QueryKind::Lock => WRITE_ORDERS,
+                QueryKind::Lock | QueryKind::Turn => WRITE_ORDERS,
                 QueryKind::Pin => "admin:orders read write admin",
                 _ => READ_ORDERS,
             },
