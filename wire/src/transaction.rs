@@ -85,7 +85,8 @@ impl RangeCondition {
         routing.fixed_part(&self.range).map(|part| position(key_hash(self.keyspace, part)))
     }
 
-    fn bytes(&self) -> usize {
+    /// Returns an upper bound on the encoded size.
+    pub fn bytes(&self) -> usize {
         FRAMING_BYTES + self.range.start.len() + self.range.end.as_ref().map_or(0, Bytes::len)
     }
 

@@ -45,7 +45,7 @@ struct Waiter<R> {
     place: u64,
     owner: OwnerId,
     request: Option<R>,
-    /// The time at which the request gets its reply. Without a request, the end of the grace period.
+    /// The time at which the request gets its reply. Without a request, the start of the grace period.
     until_ns: u64,
 }
 
@@ -133,23 +133,28 @@ impl<R> LockQueues<R> {
 
     /// Removes the silent waiters, and returns the replies that are due.
     pub fn take_replies(&mut self, now_ns: u64, commit_time: CommitTime) -> Vec<(R, QueueReply)> {
+        // The grace period follows the present commit time, or a dead waiter would keep that of a past stall.
+        let due_ns = |it: &Waiter<R>| it.until_ns + if it.request.is_none() { GRACE.ns(commit_time) } else { 0 };
         while self.timers.first().is_some_and(|timer| timer.0 <= now_ns)
             && let Some((_, id)) = self.timers.pop_first()
             && let Some(queue) = self.queues.get_mut(&id)
         {
-            let silent = queue.waiters.extract_if(.., |it| it.request.is_none() && it.until_ns <= now_ns).count();
+            let silent = queue.waiters.extract_if(.., |it| it.request.is_none() && due_ns(it) <= now_ns).count();
             self.waiters.remove(id.0, silent);
             let expiry_ns = Some(queue.held_until_ns).filter(|&until_ns| until_ns > now_ns);
             for (at, waiter) in queue.waiters.iter_mut().enumerate().filter(|(_, it)| it.request.is_some()) {
                 let may_proceed = at == 0 && expiry_ns.is_none();
                 if may_proceed || waiter.until_ns <= now_ns {
                     self.replies.extend(waiter.reply(may_proceed));
-                    waiter.until_ns = now_ns + GRACE.ns(commit_time);
+                    waiter.until_ns = now_ns;
                 }
             }
             queue.waiters.shrink_to(4 * queue.waiters.len());
-            match queue.waiters.iter().map(|waiter| waiter.until_ns).min() {
-                Some(due_ns) => queue.schedule(id, due_ns.min(expiry_ns.unwrap_or(u64::MAX)), &mut self.timers),
+            match queue.waiters.iter().map(due_ns).min() {
+                Some(due_ns) => {
+                    let next_ns = expiry_ns.unwrap_or(u64::MAX).min(now_ns + GRACE_NS);
+                    queue.schedule(id, due_ns.min(next_ns), &mut self.timers)
+                }
                 None => drop(self.queues.remove(&id)),
             }
         }
@@ -194,5 +199,18 @@ mod tests {
         assert!(replies.iter().all(|(number, reply)| reply.may_proceed == (*number == 0)));
         assert_eq!(queues.take_replies(1_000_000 + GRACE_NS, CommitTime::default()), []);
         assert_eq!((queues.waiters().total(), queues.next_deadline_ns()), (0, u64::MAX));
+    }
+
+    #[test]
+    fn dead_waiter_does_not_keep_the_grace_period_of_a_past_stall() {
+        let mut queues = LockQueues::default();
+        let request = LockRequest { place: 0, wait_ms: 1, owner: [0; 32], key: "lock".into() };
+        let slow = CommitTime::from_ns(3_000_000_000);
+        queues.wait(0, (KeyspaceId(1), &request), (), 7, true);
+        assert_eq!(queues.take_replies(0, slow).len(), 1);
+        queues.take_replies(GRACE_NS, slow);
+        assert_eq!(queues.waiters().total(), 1, "a slow cluster has a longer grace period");
+        queues.take_replies(2 * GRACE_NS, CommitTime::default());
+        assert_eq!(queues.waiters().total(), 0);
     }
 }

@@ -225,10 +225,12 @@ impl<R> Coordinator<R> {
         let sent_bytes = transaction.bytes();
         let value_reads = transaction.value_reads();
         let keyspace = transaction.rights().into_keys().next().unwrap_or_default();
-        let Some(plan) = Plan::new(map, out.shard.pool(), home, transaction) else {
-            return out.reject(reply_to, Status::Moved);
+        let plan = match Plan::new(map, out.shard.pool(), home, transaction) {
+            Ok(plan) => plan,
+            Err(status) => return out.reject(reply_to, status),
         };
-        let bytes = 4 * sent_bytes + value_reads * READ_VALUE_BYTES_MAX + plan.shares.len() * SHARE_BYTES;
+        let plan_bytes = plan.shares.len() * SHARE_BYTES + plan.range_bytes;
+        let bytes = 4 * sent_bytes + value_reads * READ_VALUE_BYTES_MAX + plan_bytes;
         if let Some(share) = plan.shares.iter().find(|share| self.silent.contains_key(&share.shard)) {
             self.silent.insert(share.shard, now_ns);
             out.counts.abandoned += 1;

@@ -1,12 +1,16 @@
 //! Shared and exclusive locks on keys, and shared locks on ranges.
+//!
+//! A claim and a table may each have thousands of keys and ranges. A search therefore takes time in proportion to their
+//! sum, and never to their product: it sorts one side, and looks up each item of the other.
 
 use bytes::Bytes;
+use ringkv_wire::command::Command;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::transaction::log::Part;
 use ringkv_wire::transaction::turn::Reservation;
 use smallvec::SmallVec;
-use std::cmp::Ordering;
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -15,6 +19,9 @@ pub(super) const ENTRY_BYTES: usize = 192;
 
 /// A list with one item per key of a part. Most parts have one key, which then needs no allocation.
 pub type PerKey<T> = SmallVec<[T; 1]>;
+
+/// A place in the order of all keys: a keyspace, whether the place follows all its keys, and otherwise a key.
+type Point<'a> = (KeyspaceId, bool, &'a [u8]);
 
 /// A lock on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,8 +40,8 @@ impl KeyLock {
         KeyLock { keyspace, key, is_exclusive: false }
     }
 
-    fn cmp_key(&self, other: &KeyLock) -> Ordering {
-        self.keyspace.cmp(&other.keyspace).then_with(|| self.key.cmp(&other.key))
+    fn point(&self) -> Point<'_> {
+        (self.keyspace, false, &self.key)
     }
 }
 
@@ -45,11 +52,34 @@ pub(super) struct RangeLock {
     pub range: KeyRange,
 }
 
+impl RangeLock {
+    fn start(&self) -> Point<'_> {
+        (self.keyspace, false, &self.range.start)
+    }
+
+    fn end(&self) -> Point<'_> {
+        (self.keyspace, self.range.end.is_none(), self.range.end.as_deref().unwrap_or_default())
+    }
+
+    /// Returns whether the range has one of the sorted `keys`.
+    fn has_any(&self, keys: &[impl Borrow<KeyLock>]) -> bool {
+        let first = keys.partition_point(|it| it.borrow().point() < self.start());
+        keys.get(first).is_some_and(|it| it.borrow().point() < self.end())
+    }
+
+    /// Returns whether the range intersects one of the sorted and disjoint `ranges`.
+    fn meets_any(&self, ranges: &[RangeLock]) -> bool {
+        let first = ranges.partition_point(|it| it.end() <= self.start());
+        ranges.get(first).is_some_and(|it| it.start() < self.end())
+    }
+}
+
 /// The locks that a request holds or needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     /// Sorted and without duplicates.
     pub(super) keys: PerKey<KeyLock>,
+    /// As in the request, because the replicas store and compare them.
     pub(super) ranges: Vec<RangeLock>,
 }
 
@@ -58,18 +88,22 @@ impl Claim {
     pub fn of_keys(keys: impl IntoIterator<Item = KeyLock>) -> Claim {
         let mut keys = PerKey::from_iter(keys);
         // The exclusive lock of a key sorts first, because deduplication keeps the first.
-        keys.sort_unstable_by(|a, b| a.cmp_key(b).then(b.is_exclusive.cmp(&a.is_exclusive)));
-        keys.dedup_by(|later, first| later.keyspace == first.keyspace && later.key == first.key);
+        keys.sort_unstable_by(|a, b| a.point().cmp(&b.point()).then(b.is_exclusive.cmp(&a.is_exclusive)));
+        keys.dedup_by(|later, first| later.point() == first.point());
         Claim { keys, ranges: Vec::new() }
     }
 
-    /// Locks the keys that the steps may write exclusively, and all other keys and the ranges shared.
-    pub(super) fn of_part(part: &Part) -> Claim {
-        let keys = part.commands().flat_map(|(keyspace, command)| {
+    /// Locks the keys that the steps may write exclusively, and all other keys shared.
+    pub(super) fn of_commands<'c>(commands: impl Iterator<Item = (KeyspaceId, &'c Command)>) -> Claim {
+        Claim::of_keys(commands.flat_map(|(keyspace, command)| {
             command.accesses().map(move |(key, writes)| KeyLock { keyspace, key: key.clone(), is_exclusive: writes })
-        });
+        }))
+    }
+
+    /// Like [`Claim::of_commands`], with shared locks on the ranges.
+    pub(super) fn of_part(part: &Part) -> Claim {
         let ranges = part.ranges.iter().map(|it| RangeLock { keyspace: it.keyspace, range: it.range.clone() });
-        Claim { ranges: ranges.collect(), ..Claim::of_keys(keys) }
+        Claim { ranges: ranges.collect(), ..Claim::of_commands(part.commands()) }
     }
 
     /// Returns the claim of a turn. Only an owner that may write gets exclusive locks.
@@ -81,6 +115,20 @@ impl Claim {
         });
         let ranges = asked.ranges.iter().map(|range| RangeLock { keyspace, range: range.clone() });
         Claim { ranges: ranges.collect(), ..Claim::of_keys(keys) }
+    }
+
+    /// Returns the union of the ranges, as sorted and disjoint ones.
+    fn merged_ranges(&self) -> Vec<RangeLock> {
+        let mut ranges = self.ranges.clone();
+        ranges.sort_by(|a, b| a.start().cmp(&b.start()));
+        ranges.dedup_by(|later, first| {
+            let is_joined = later.start() <= first.end();
+            if is_joined && later.end() > first.end() {
+                first.range.end = later.range.end.take();
+            }
+            is_joined
+        });
+        ranges
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -109,6 +157,8 @@ struct KeyOwner<O> {
 struct RangeOwner<O> {
     owner: O,
     lock: RangeLock,
+    /// The position of the range that ends last, among this one and the earlier ones.
+    farthest: usize,
 }
 
 /// A lock that has a key in common with a claim.
@@ -125,6 +175,7 @@ type Owners<O> = SmallVec<[KeyOwner<O>; 1]>;
 #[derive(Clone, Debug)]
 pub(super) struct LockTable<O> {
     keys: BTreeMap<KeyspaceId, BTreeMap<Bytes, Owners<O>>>,
+    /// Sorted by start.
     ranges: Vec<RangeOwner<O>>,
 }
 
@@ -145,7 +196,10 @@ impl<O: Copy + Eq> LockTable<O> {
             let owners = self.keys.entry(lock.keyspace).or_default().entry(lock.key.clone()).or_default();
             owners.push(KeyOwner { owner, is_exclusive: lock.is_exclusive });
         }
-        self.ranges.extend(claim.ranges.iter().map(|lock| RangeOwner { owner, lock: lock.clone() }));
+        if !claim.ranges.is_empty() {
+            self.ranges.extend(claim.merged_ranges().into_iter().map(|lock| RangeOwner { owner, lock, farthest: 0 }));
+            self.index_ranges();
+        }
     }
 
     pub fn remove(&mut self, owner: O, claim: &Claim) {
@@ -163,59 +217,97 @@ impl<O: Copy + Eq> LockTable<O> {
         }
         if !claim.ranges.is_empty() {
             self.ranges.retain(|it| it.owner != owner);
+            self.index_ranges();
         }
     }
 
-    /// Iterates over the owners whose locks conflict with a lock on `key`.
+    fn index_ranges(&mut self) {
+        // The stable sort merges sorted runs in linear time.
+        self.ranges.sort_by(|a, b| a.lock.start().cmp(&b.lock.start()));
+        let mut farthest = 0;
+        for at in 0..self.ranges.len() {
+            if self.ranges[at].lock.end() > self.ranges[farthest].lock.end() {
+                farthest = at;
+            }
+            self.ranges[at].farthest = farthest;
+        }
+    }
+
+    fn owners_of(&self, keyspace: KeyspaceId, key: &[u8]) -> impl Iterator<Item = &KeyOwner<O>> + use<'_, O> {
+        self.keys.get(&keyspace).and_then(|keys| keys.get(key)).into_iter().flatten()
+    }
+
+    /// Iterates over the owners whose locks on `key` itself conflict with another.
+    pub fn key_conflicts(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> impl Iterator<Item = O> {
+        self.owners_of(keyspace, key).filter(move |it| is_exclusive || it.is_exclusive).map(|it| it.owner)
+    }
+
+    /// Iterates over the owners whose locks conflict with a lock on `key`. It finds the first in logarithmic time.
     pub fn conflicts_on(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> impl Iterator<Item = O> {
-        let owners = self.keys.get(&keyspace).and_then(|keys| keys.get(key)).into_iter().flatten();
-        let owners = owners.filter(move |it| is_exclusive || it.is_exclusive);
+        let point = (keyspace, false, key);
         // Ranges have only shared locks, which conflict with no other shared lock.
         let ranges = if is_exclusive { &self.ranges[..] } else { &[] };
-        let ranges = ranges.iter().filter(move |it| it.lock.keyspace == keyspace && it.lock.range.contains(key));
-        owners.map(|it| it.owner).chain(ranges.map(|it| it.owner))
+        let first = ranges.partition_point(|it| ranges[it.farthest].lock.end() <= point);
+        let started = ranges[first..].iter().take_while(move |it| it.lock.start() <= point);
+        let of_ranges = started.filter(move |it| point < it.lock.end()).map(|it| it.owner);
+        self.key_conflicts(keyspace, key, is_exclusive).chain(of_ranges)
+    }
+
+    /// Returns the keys of `claim` that could conflict with a range of the table.
+    fn exclusive_keys<'c>(&self, claim: &'c Claim) -> PerKey<&'c KeyLock> {
+        let keys = if self.ranges.is_empty() { &[] } else { &claim.keys[..] };
+        keys.iter().filter(|lock| lock.is_exclusive).collect()
+    }
+
+    /// Iterates over the owners whose locks conflict with the keys of `claim`. An owner may appear several times.
+    pub fn conflicts_on_keys(&self, claim: &Claim) -> impl Iterator<Item = O> {
+        let of_keys = claim.keys.iter().flat_map(|it| self.key_conflicts(it.keyspace, &it.key, it.is_exclusive));
+        let exclusive = self.exclusive_keys(claim);
+        of_keys.chain(self.ranges.iter().filter(move |it| it.lock.has_any(&exclusive)).map(|it| it.owner))
     }
 
     /// Iterates over the owners whose locks conflict with `claim`. An owner may appear several times.
     pub fn conflicts(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        let on_keys = claim.keys.iter().flat_map(|lock| self.conflicts_on(lock.keyspace, &lock.key, lock.is_exclusive));
-        let in_ranges = claim.ranges.iter().flat_map(|lock| self.exclusive_in(lock.keyspace, &lock.range));
-        on_keys.chain(in_ranges.map(|(_, owner)| owner))
+        self.conflicts_on_keys(claim).chain(self.writers_in_ranges(claim))
     }
 
     /// Iterates over the owners of the exclusive locks on the keys and in the ranges of `claim`.
     pub fn writers(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        let on_keys = claim.keys.iter().flat_map(|lock| self.conflicts_on(lock.keyspace, &lock.key, false));
-        let in_ranges = claim.ranges.iter().flat_map(|lock| self.exclusive_in(lock.keyspace, &lock.range));
-        on_keys.chain(in_ranges.map(|(_, owner)| owner))
+        let on_keys = claim.keys.iter().flat_map(|lock| self.key_conflicts(lock.keyspace, &lock.key, false));
+        on_keys.chain(self.writers_in_ranges(claim))
+    }
+
+    fn writers_in_ranges(&self, claim: &Claim) -> impl Iterator<Item = O> {
+        self.owners_in_ranges(claim).filter(|it| it.is_exclusive).map(|it| it.owner)
+    }
+
+    fn owners_in_ranges(&self, claim: &Claim) -> impl Iterator<Item = &KeyOwner<O>> {
+        let keys = claim.merged_ranges().into_iter().flat_map(|lock| self.keys_in(lock.keyspace, &lock.range));
+        keys.flat_map(|(_, owners)| owners)
     }
 
     /// Iterates over all locks that have a key in common with `claim`. An owner may appear several times.
     pub fn overlaps(&self, claim: &Claim) -> impl Iterator<Item = Overlap<O>> {
-        let on_keys = claim.keys.iter().flat_map(|lock| self.overlaps_on(lock));
-        on_keys.chain(claim.ranges.iter().flat_map(|lock| self.overlaps_in(lock)))
-    }
-
-    fn overlaps_on(&self, lock: &KeyLock) -> impl Iterator<Item = Overlap<O>> {
-        let owners = self.keys.get(&lock.keyspace).and_then(|keys| keys.get(&lock.key)).into_iter().flatten();
-        let of_keys =
-            owners.map(move |it| Overlap { owner: it.owner, is_conflict: it.is_exclusive || lock.is_exclusive });
-        let ranges =
-            self.ranges.iter().filter(move |it| it.lock.keyspace == lock.keyspace && it.lock.range.contains(&lock.key));
-        of_keys.chain(ranges.map(move |it| Overlap { owner: it.owner, is_conflict: lock.is_exclusive }))
-    }
-
-    fn overlaps_in(&self, lock: &RangeLock) -> impl Iterator<Item = Overlap<O>> {
-        let owners = self.keys_in(lock.keyspace, &lock.range).flat_map(|(_, owners)| owners.iter());
-        let of_keys = owners.map(|it| Overlap { owner: it.owner, is_conflict: it.is_exclusive });
-        let ranges = self.ranges.iter().filter(move |it| {
-            let intersects = it.lock.range.contains(&lock.range.start) || lock.range.contains(&it.lock.range.start);
-            it.lock.keyspace == lock.keyspace && intersects
+        let on_keys = claim.keys.iter().flat_map(|lock| {
+            let owners = self.owners_of(lock.keyspace, &lock.key);
+            owners.map(|it| Overlap { owner: it.owner, is_conflict: it.is_exclusive || lock.is_exclusive })
         });
-        of_keys.chain(ranges.map(|it| Overlap { owner: it.owner, is_conflict: true }))
+        let exclusive = self.exclusive_keys(claim);
+        let merged = claim.merged_ranges();
+        let of_ranges = self.ranges.iter().filter_map(move |it| {
+            let is_conflict = it.lock.has_any(&exclusive) || it.lock.meets_any(&merged);
+            (is_conflict || it.lock.has_any(&claim.keys)).then_some(Overlap { owner: it.owner, is_conflict })
+        });
+        let in_ranges =
+            self.owners_in_ranges(claim).map(|it| Overlap { owner: it.owner, is_conflict: it.is_exclusive });
+        on_keys.chain(of_ranges).chain(in_ranges)
     }
 
-    fn keys_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, &Owners<O>)> {
+    fn keys_in(
+        &self,
+        keyspace: KeyspaceId,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = (&Bytes, &Owners<O>)> + use<'_, O> {
         let start = Bound::Included(&range.start[..]);
         let end = range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         self.keys.get(&keyspace).map(|keys| keys.range::<[u8], _>((start, end))).into_iter().flatten()
@@ -225,5 +317,67 @@ impl<O: Copy + Eq> LockTable<O> {
     pub fn exclusive_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, O)> {
         let keys = self.keys_in(keyspace, range);
         keys.flat_map(|(key, owners)| owners.iter().filter(|it| it.is_exclusive).map(move |it| (key, it.owner)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::splitmix::SplitMix64;
+    use std::collections::BTreeSet;
+
+    fn random_claim(rng: &mut SplitMix64) -> Claim {
+        let mut claim = Claim::default();
+        for _ in 0..rng.below(6) {
+            let keyspace = KeyspaceId(rng.below(2) as u32);
+            let first = rng.below(12) as u8;
+            let key = Bytes::from(vec![first]);
+            if rng.below(2) == 0 {
+                claim.keys.push(KeyLock { keyspace, key, is_exclusive: rng.below(2) == 0 });
+            } else {
+                let end = (rng.below(8) > 0).then(|| vec![first + 1 + rng.below(4) as u8].into());
+                claim.ranges.push(RangeLock { keyspace, range: KeyRange { start: key, end } });
+            }
+        }
+        Claim { ranges: claim.ranges, ..Claim::of_keys(claim.keys) }
+    }
+
+    /// Returns whether each lock of `claim` that covers the key is exclusive, with `None` for a range.
+    fn locks_on(claim: &Claim, keyspace: KeyspaceId, key: &[u8]) -> Vec<Option<bool>> {
+        let keys = claim.keys.iter().filter(|it| it.keyspace == keyspace && it.key == key);
+        let ranges = claim.ranges.iter().filter(|it| it.keyspace == keyspace && it.range.contains(key));
+        keys.map(|it| Some(it.is_exclusive)).chain(ranges.map(|_| None)).collect()
+    }
+
+    #[test]
+    fn searches_agree_with_a_comparison_of_all_locks() {
+        let rng = &mut SplitMix64(1);
+        let keys = Vec::from_iter((0..32).map(|n| (KeyspaceId(n % 2), [n as u8 / 2])));
+        for _ in 0..500 {
+            let [asked, claims @ ..] = [(); 6].map(|()| random_claim(rng));
+            let mut table = LockTable::default();
+            claims.iter().enumerate().for_each(|(owner, claim)| table.insert(owner, claim));
+            table.remove(0, &claims[0]);
+            let mut pairs = Vec::new();
+            for (keyspace, key) in &keys {
+                let held = |owner: usize| locks_on(&claims[owner], *keyspace, key);
+                let covering = BTreeSet::from_iter((1..claims.len()).filter(|&owner| !held(owner).is_empty()));
+                assert_eq!(BTreeSet::from_iter(table.conflicts_on(*keyspace, key, true)), covering);
+                for (owner, ours) in covering
+                    .iter()
+                    .flat_map(|&it| locks_on(&asked, *keyspace, key).into_iter().map(move |ours| (it, ours)))
+                {
+                    pairs.extend(held(owner).into_iter().map(|theirs| (owner, [ours, theirs])));
+                }
+            }
+            let owners = |is_wanted: fn([Option<bool>; 2]) -> bool| {
+                BTreeSet::from_iter(pairs.iter().filter(|(_, pair)| is_wanted(*pair)).map(|(owner, _)| *owner))
+            };
+            let excluding = table.overlaps(&asked).filter(|it| it.is_conflict).map(|it| it.owner);
+            assert_eq!(BTreeSet::from_iter(excluding), owners(|it| it.contains(&Some(true)) || it == [None; 2]));
+            assert_eq!(BTreeSet::from_iter(table.overlaps(&asked).map(|it| it.owner)), owners(|_| true));
+            assert_eq!(BTreeSet::from_iter(table.conflicts(&asked)), owners(|it| it.contains(&Some(true))));
+            assert_eq!(BTreeSet::from_iter(table.writers(&asked)), owners(|[_, theirs]| theirs == Some(true)));
+        }
     }
 }

@@ -180,7 +180,7 @@ struct WaitingRequest<W> {
 }
 
 /// The owner of a claim that waits. Tickets rise in the order of arrival.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Waiter {
     Part(u64),
     Write(u64),
@@ -321,7 +321,7 @@ impl<W> Participant<W> {
     /// Returns whether a plain write must wait, because of a lock on `key` or an earlier write that waits for it.
     pub fn blocks_write(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> bool {
         self.is_locked(keyspace, key, is_exclusive)
-            || self.awaited.conflicts_on(keyspace, key, is_exclusive).any(|it| matches!(it, Waiter::Write(_)))
+            || self.awaited.key_conflicts(keyspace, key, is_exclusive).any(|it| matches!(it, Waiter::Write(_)))
     }
 
     fn meets_stuck_lock(&self, now_ns: u64, claim: &Claim) -> bool {
@@ -465,8 +465,11 @@ impl<W> Participant<W> {
             Waiter::Part(other) => other < ticket,
             Waiter::Write(_) | Waiter::Read(_) => true,
         };
+        // A waiter appears once for each common key, and the search for its turn reads all its keys.
+        let mut seen = BTreeSet::new();
+        let mut earlier = self.awaited.conflicts(claim).filter(|&waiter| goes_first(waiter) && seen.insert(waiter));
         // The turn for which another request waits may be that of this part.
-        is_held || self.awaited.conflicts(claim).any(|waiter| goes_first(waiter) && !self.awaits_turn(waiter))
+        is_held || earlier.any(|waiter| !self.awaits_turn(waiter))
     }
 
     /// Gives a part its locks, and queues its `Prepare` record. Returns false if it has failed without a lock.

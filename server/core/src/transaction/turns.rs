@@ -106,15 +106,33 @@ struct Turn {
     place: u64,
     duration_ns: u64,
     stage: Stage,
-    /// The time at which the stage ends, and the turn with it.
-    until_ns: u64,
-    /// The time from which others pass the waiter, because it has been the first for too long.
-    overdue_ns: u64,
+    /// The start of a waiter's grace period or of a holder's duration, or the end of a pause.
+    timer_ns: u64,
+    /// The time since which the waiter is the first.
+    first_ns: Option<u64>,
 }
 
 impl Turn {
     fn lease(&self) -> Option<Lease> {
         if let Stage::Holding(lease) = self.stage { Some(lease) } else { None }
+    }
+
+    /// Returns the time at which the stage ends, and the turn with it. It follows the present commit time, or a dead
+    /// client would keep the long limits of a stall that has passed.
+    fn end_ns(&self, commit_time: CommitTime) -> u64 {
+        match self.stage {
+            Stage::Queued => self.timer_ns + GRACE.ns(commit_time),
+            Stage::Holding(lease) => {
+                let duration_ns = self.duration_ns.max(DURATION_MIN.ns(commit_time));
+                (self.timer_ns + duration_ns).min(lease.since_ns + DURATION_MAX.ns(commit_time))
+            }
+            Stage::Pause { .. } => self.timer_ns,
+        }
+    }
+
+    /// Returns whether others pass the waiter, because it has been the first for too long.
+    fn is_overdue(&self, now_ns: u64, commit_time: CommitTime) -> bool {
+        self.first_ns.is_some_and(|first_ns| now_ns >= first_ns + DURATION_MAX.ns(commit_time))
     }
 }
 
@@ -231,7 +249,7 @@ impl<W> Turns<W> {
         if let Some(turn) = self.turns.get_mut(&id).filter(|turn| turn.lease().is_none()) {
             turn.place = turn.place.max(asked.place);
             turn.is_alone = asked.is_alone;
-            turn.until_ns = until_ns + GRACE.ns(self.commit_time);
+            turn.timer_ns = until_ns;
         }
     }
 
@@ -249,8 +267,8 @@ impl<W> Turns<W> {
             place: self.last_place,
             duration_ns: u64::from(asked.duration_ms) * MS,
             stage: Stage::Queued,
-            until_ns: 0,
-            overdue_ns: u64::MAX,
+            timer_ns: 0,
+            first_ns: None,
         });
         self.ids.insert((keyspace, asked.owner), id);
         id
@@ -307,10 +325,10 @@ impl<W> Turns<W> {
         // A write that still waits precedes the next turn. One that was refused needs the time to return.
         let has_refused = delay_ns >= KEY_WAIT.ns(self.commit_time);
         let writers_ns = now_ns + if has_refused { WRITE_RETRY.ns(self.commit_time).max(delay_ns / 4) } else { 0 };
-        // The right to read must not take more than half of the time from the writers.
+        // Turns that only read must not take more than half of the time from the writers.
         let until_ns = if turn.writes { writers_ns } else { writers_ns.max(now_ns + delay_ns) };
         if until_ns > now_ns {
-            let pause = Turn { stage: Stage::Pause { writers_ns }, until_ns, ..turn.clone() };
+            let pause = Turn { stage: Stage::Pause { writers_ns }, timer_ns: until_ns, ..turn.clone() };
             self.insert(pause);
             self.due_ns = self.due_ns.min(until_ns);
         }
@@ -318,7 +336,7 @@ impl<W> Turns<W> {
     }
 
     fn requeue_if_overdue(&mut self, now_ns: u64, id: u64) {
-        if self.turns.get(&id).is_some_and(|turn| now_ns >= turn.overdue_ns) {
+        if self.turns.get(&id).is_some_and(|turn| turn.is_overdue(now_ns, self.commit_time)) {
             self.requeue(id);
         }
     }
@@ -328,7 +346,7 @@ impl<W> Turns<W> {
         let Some(turn) = self.turns.get_mut(&id) else { return };
         self.last_place = self.last_place.saturating_add(1);
         turn.place = turn.place.max(self.last_place);
-        turn.overdue_ns = u64::MAX;
+        turn.first_ns = None;
     }
 
     /// Moves the waiters of `conn` behind all others, and keeps their order.
@@ -350,25 +368,20 @@ impl<W> Turns<W> {
         self.answers.push(TurnAnswer { request, reply: QueueReply { place, may_proceed }, index });
     }
 
-    /// Iterates over the turns for which an access to `key` must wait.
-    pub(super) fn delaying_key(
-        &self,
-        writer: Writer,
-        keyspace: KeyspaceId,
-        key: &[u8],
-        writes: bool,
-    ) -> impl Iterator<Item = u64> {
-        self.active.conflicts_on(keyspace, key, writes).filter(move |id| {
-            let turn = &self.turns[id];
-            // The holder waits for the earlier writes, so those must not wait for the holder.
-            writer.turn != Some(turn.owner) && turn.lease().is_some_and(|lease| lease.ticket < writer.ticket)
-        })
+    fn delays(&self, id: u64, writer: Writer) -> bool {
+        let turn = &self.turns[&id];
+        // The holder waits for the earlier writes, so those must not wait for the holder.
+        writer.turn != Some(turn.owner) && turn.lease().is_some_and(|lease| lease.ticket < writer.ticket)
+    }
+
+    /// Returns whether an access to `key` must wait for a turn.
+    pub(super) fn delays_key(&self, writer: Writer, keyspace: KeyspaceId, key: &[u8], writes: bool) -> bool {
+        self.active.conflicts_on(keyspace, key, writes).any(|id| self.delays(id, writer))
     }
 
     /// Iterates over the turns for which the keys of `claim` must wait.
     pub(super) fn delaying(&self, writer: Writer, claim: &Claim) -> impl Iterator<Item = u64> {
-        let keys = if self.active.is_empty() { &claim.keys[..0] } else { &claim.keys[..] };
-        keys.iter().flat_map(move |it| self.delaying_key(writer, it.keyspace, &it.key, it.is_exclusive))
+        self.active.conflicts_on_keys(claim).filter(move |&id| self.delays(id, writer))
     }
 
     /// Records that a write has arrived. Returns whether it must wait for a turn.
@@ -404,7 +417,7 @@ impl<W> Turns<W> {
                     // The owner breaks ties, because it is the same in all shards.
                     let is_earlier = (other.place, other.owner) < (turn.place, turn.owner);
                     // Neither a stuck client nor a reader that must sit out a pause may keep the keys unused.
-                    let is_passed = now_ns >= other.overdue_ns || (are_readers_paused && !other.writes);
+                    let is_passed = other.is_overdue(now_ns, self.commit_time) || (are_readers_paused && !other.writes);
                     excludes && is_earlier && !is_passed
                 }
             };
@@ -455,15 +468,14 @@ impl<W> Turns<W> {
         let shared = self.active.overlaps(&turn.claim).filter_map(|overlap| self.turns[&overlap.owner].lease());
         let joined = shared.filter(|lease| lease.delays_since_ns.is_some()).min_by_key(|lease| lease.ticket);
         let Some(turn) = self.turns.get_mut(&id) else { return };
-        turn.overdue_ns = turn.overdue_ns.min(now_ns + DURATION_MAX.ns(self.commit_time));
+        turn.first_ns.get_or_insert(now_ns);
         if step == TurnStep::Wait {
             return self.answer(id, true);
         }
         let own = Lease { since_ns: now_ns, ticket: writes.last_ticket(), index: None, delays_since_ns: None };
         let lease = Lease { index: None, ..joined.unwrap_or(own) };
         turn.stage = Stage::Holding(lease);
-        turn.duration_ns = turn.duration_ns.clamp(DURATION_MIN.ns(self.commit_time), DURATION_MAX.ns(self.commit_time));
-        turn.until_ns = lease.since_ns + turn.duration_ns;
+        turn.timer_ns = lease.since_ns;
         self.queued.remove(id, &turn.claim);
         self.active.insert(id, &turn.claim);
     }
@@ -479,14 +491,14 @@ impl<W> Turns<W> {
             }
             lease.index = Some(last_index);
             // The wait for those writes must not use up the time that the client needs for its run.
-            turn.until_ns = (now_ns + turn.duration_ns).min(lease.since_ns + DURATION_MAX.ns(self.commit_time));
+            turn.timer_ns = now_ns;
         }
         self.answer(id, true);
     }
 
     /// Removes the silent waiters, and the turns and pauses whose time has ended.
     pub(super) fn expire(&mut self, now_ns: u64) {
-        let ended = self.turns.iter().filter(|(_, turn)| now_ns >= turn.until_ns).map(|(&id, _)| id);
+        let ended = self.turns.iter().filter(|(_, turn)| now_ns >= turn.end_ns(self.commit_time)).map(|(&id, _)| id);
         for id in Vec::from_iter(ended) {
             // The other closures of that client may hang too, and their turns must not add up for the later waiters.
             if let Some(holder) = self.turns.get(&id).filter(|turn| turn.lease().is_some()) {
@@ -494,7 +506,7 @@ impl<W> Turns<W> {
             }
             self.remove(now_ns, id);
         }
-        self.due_ns = self.turns.values().map(|turn| turn.until_ns).min().unwrap_or(u64::MAX);
+        self.due_ns = self.turns.values().map(|turn| turn.end_ns(self.commit_time)).min().unwrap_or(u64::MAX);
         self.check_indexes();
     }
 

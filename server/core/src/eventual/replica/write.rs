@@ -24,7 +24,7 @@ use ringkv_wire::status::Status;
 
 /// Time without an answer after which an owner or a hint holder counts as down for one write.
 const HINT_AFTER: Timeout = Timeout { min_ms: 250, commits: 3 };
-/// The logged bytes after which the further updates of a request are refused as busy.
+/// The size of the logged and the refused objects after which the further updates of a request are refused as busy.
 const REQUEST_BYTES: usize = 4 << 20;
 
 /// A request whose updates are logged, and that waits for W copies.
@@ -85,24 +85,27 @@ impl<T> Replica<T> {
         let has_stamps = resolve == Resolve::Lww && request.attempts.as_ref().is_some_and(Attempts::has_stamps);
         let mut attempts = request.attempts.unwrap_or_default().each.into_iter();
         let mut written = Written::new(keys.len());
-        let mut logged_bytes = 0;
+        let mut work_bytes = 0;
         let mut results = Vec::with_capacity(keys.len());
         let count = keys.len();
         for ((key, (_, update)), local) in keys.into_iter().zip(updates).zip(locals) {
-            if logged_bytes >= REQUEST_BYTES {
+            if work_bytes >= REQUEST_BYTES {
                 break;
             }
             self.merkle.prefetch(key.as_bytes());
             let old = written.current(&key, local);
+            let old_bytes = old.iter().flatten().map(|old| old.bytes.len()).sum::<usize>();
             let attempt = attempts.next().unwrap_or_default();
             results.push(
                 match old.and_then(|old| self.write(cx, &key, old, (update, attempt, resolve), &mut written.packer)) {
                     Ok((dot, new)) => {
-                        logged_bytes += key.as_bytes().len() + new.bytes.len();
+                        work_bytes += key.as_bytes().len() + new.bytes.len();
                         written.insert(key, new.object);
                         OpResult::Written(dot)
                     }
                     Err(status) => {
+                        // A refused update logs nothing, but has copied its object.
+                        work_bytes += old_bytes;
                         cx.out.counters.objects_full += u64::from(status == Status::ObjectFull);
                         OpResult::Failed(status)
                     }

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use ringkv_wire::command::{Abort, AbortReason, Command, StepResult, decode_results, encode_results};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::limits::COMMAND_BYTES_MAX;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{Part, PartCommand};
 use ringkv_wire::transaction::peer::PartResult;
 use ringkv_wire::transaction::{RangeCondition, RowDigest, Transaction};
@@ -32,6 +34,8 @@ pub(super) struct Share {
 pub(super) struct Plan {
     /// In ring order.
     pub shares: Vec<Share>,
+    /// The size of the ranges of all parts. Each shard gets its own copy.
+    pub range_bytes: usize,
     steps: usize,
     /// The rows that each range must have.
     ranges: Vec<RowDigest>,
@@ -83,10 +87,13 @@ impl ShareBuilder {
 }
 
 impl Plan {
-    /// Divides a valid transaction among the serving shards of `pool`. Returns `None` if `map` lacks a keyspace.
-    pub fn new(map: &ClusterMap, pool: u8, home: Position, transaction: Transaction) -> Option<Plan> {
-        let routing_of = |keyspace| map.keyspaces_in(pool).find(|info| info.id == keyspace).map(|info| info.routing);
-        let owner = |position| map.shard_at(pool, position).map(Owner::of);
+    /// Divides a valid transaction among the serving shards of `pool`.
+    ///
+    /// # Errors
+    /// [`Status::Moved`] if `map` lacks a keyspace, and [`Status::TooLarge`] if the ranges of all parts are too large.
+    pub fn new(map: &ClusterMap, pool: u8, home: Position, transaction: Transaction) -> Result<Plan, Status> {
+        let routing_of = |id| map.keyspaces_in(pool).find(|it| it.id == id).map(|it| it.routing).ok_or(Status::Moved);
+        let owner = |position| map.shard_at(pool, position).map(Owner::of).ok_or(Status::Moved);
         let mut builders: BTreeMap<Owner, ShareBuilder> = BTreeMap::new();
         let mut conditions = 0;
         let mut steps = 0;
@@ -107,12 +114,17 @@ impl Plan {
                 steps += 1;
             }
         }
+        let mut range_bytes = 0;
         for (number, range) in transaction.ranges.iter().enumerate() {
             let owners = match range.position(routing_of(range.keyspace)?) {
                 Some(position) => vec![owner(position)?],
                 // Keys without a common routing key are hashed to all shards.
                 None => map.serving_shards().filter(|it| it.id.pool() == pool).map(Owner::of).collect(),
             };
+            range_bytes += owners.len() * range.bytes();
+            if range_bytes > COMMAND_BYTES_MAX {
+                return Err(Status::TooLarge);
+            }
             owners.into_iter().for_each(|owner| builders.entry(owner).or_default().range_numbers.push(number));
         }
         let shares = builders.into_iter().map(|(owner, builder)| builder.build(owner.shard, home, &transaction.ranges));
@@ -123,7 +135,7 @@ impl Plan {
             "each step must belong to exactly one part"
         );
         let ranges = transaction.ranges.iter().map(|range| range.rows).collect();
-        Some(Plan { shares, steps: steps.into(), ranges })
+        Ok(Plan { shares, range_bytes, steps: steps.into(), ranges })
     }
 
     /// Joins one result per share, none of which has a failed condition. Returns the encoded step results, or else the

@@ -55,7 +55,7 @@ impl<W> Participant<W> {
     #[inline]
     pub fn is_reserved(&self, keyspace: KeyspaceId, key: &[u8], writes: bool, turn: Option<u64>) -> bool {
         let writer = Writer { ticket: u64::MAX, turn };
-        !self.turns.is_empty() && self.turns.delaying_key(writer, keyspace, key, writes).next().is_some()
+        !self.turns.is_empty() && self.turns.delays_key(writer, keyspace, key, writes)
     }
 
     /// Returns whether this shard's part of a new `transaction` would wait for a turn.
@@ -64,9 +64,8 @@ impl<W> Participant<W> {
             return false;
         }
         let turn = transaction.commands.iter().find_map(|(_, command)| command.turn());
-        transaction.commands.iter().any(|(keyspace, command)| {
-            command.accesses().any(|(key, writes)| self.is_reserved(*keyspace, key, writes, turn))
-        })
+        let claim = Claim::of_commands(transaction.commands.iter().map(|(keyspace, command)| (*keyspace, command)));
+        self.turns.delaying(Writer { ticket: u64::MAX, turn }, &claim).next().is_some()
     }
 
     /// Begins the turns that are due, and returns the answers to their requests. It follows [`Participant::grant`].

@@ -1,6 +1,9 @@
 //! The order of turns, and the bounds on clients that misuse them.
 
 use super::*;
+use bytes::Bytes;
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::transaction::turn::{KEYS_MAX, RANGES_MAX};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const PUT: Writer = Writer { ticket: 1, turn: None };
@@ -94,4 +97,33 @@ fn readers_join_a_turn_that_delays_a_write_only_at_its_start() {
     assert!(!ask(turns, 200, &reservation(3, false)));
     turns.expire(5_000 * MS);
     assert!(!turns.on_write(5_000 * MS, PUT, &claim));
+}
+
+#[test]
+fn dead_holders_and_waiters_do_not_keep_the_limits_of_a_past_stall() {
+    for (step, limit_ms) in [(TurnStep::Take, 5_000), (TurnStep::Wait, 2_000)] {
+        let turns = &mut Turns::new();
+        turns.commit_time = CommitTime::from_ns(3_000 * MS);
+        assert!(ask(turns, 0, &Reservation { step, ..reservation(1, true) }));
+        assert!(!ask(turns, limit_ms, &reservation(100, true)), "the limits of a slow cluster are longer");
+        turns.commit_time = CommitTime::default();
+        assert!(ask(turns, limit_ms, &reservation(100, true)), "{step:?}");
+    }
+}
+
+#[test]
+fn largest_turns_meet_each_lock_once() {
+    let key = |number: usize| Bytes::from(format!("k{number:05}"));
+    let keys = Vec::from_iter((0..KEYS_MAX).map(|number| (key(number), true)));
+    // The ranges are nested, and each has nearly all keys.
+    let ranges = Vec::from_iter((0..RANGES_MAX).map(|number| KeyRange { start: key(number), end: None }));
+    let asked = Reservation { keys, ranges, ..reservation(1, true) };
+    let claim = Claim::of_reservation(KEYSPACE, &asked);
+    let turns = &mut Turns::new();
+    assert!(ask(turns, 0, &asked));
+    let limit = 3 * KEYS_MAX;
+    assert!(turns.active.overlaps(&claim).take(limit).count() < limit);
+    assert!(turns.active.conflicts(&claim).take(limit).count() < limit);
+    assert!(turns.active.writers(&claim).take(limit).count() < limit);
+    assert!((1..limit).contains(&turns.delaying(PUT, &claim).take(limit).count()));
 }

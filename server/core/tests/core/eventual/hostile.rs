@@ -9,12 +9,13 @@ use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::log::ReplicaState;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Message, Summary};
-use ringkv_wire::eventual::request::{Operations, Request, Update};
+use ringkv_wire::eventual::request::{OpResult, Operations, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Now, Position, StoreId};
 use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
+use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -125,6 +126,23 @@ impl Generator {
     }
 }
 
+fn context<'a>(now: Now, random: u64, map: &'a ClusterMap, out: &'a mut Effects<()>) -> Step<'a, ()> {
+    Step {
+        now,
+        random,
+        map,
+        peers: &AllUp,
+        commit_time: Default::default(),
+        replicas: 1,
+        transfers: 0,
+        has_room: true,
+        peer_time_ms: Some(now.wall_ms),
+        disk: ringkv_core::eventual::DiskRoom::UNLIMITED,
+        is_confirmed: true,
+        out,
+    }
+}
+
 fn run(seed: u64, map: &ClusterMap) {
     let mut random = Generator(ChaCha8Rng::seed_from_u64(seed));
     let shard = &map.shards[0];
@@ -137,20 +155,7 @@ fn run(seed: u64, map: &ClusterMap) {
     let mut hints = Hints::recover(me.store.node, ReplicaState::default(), 0, seed);
     for step in 0..200 {
         let now = Now { boot_ns: step * 50_000_000, wall_ms: random.number() };
-        let mut cx = Step {
-            now,
-            random: random.0.random(),
-            map,
-            peers: &AllUp,
-            commit_time: Default::default(),
-            replicas: 1,
-            transfers: 0,
-            has_room: true,
-            peer_time_ms: Some(now.wall_ms),
-            disk: ringkv_core::eventual::DiskRoom::UNLIMITED,
-            is_confirmed: true,
-            out,
-        };
+        let mut cx = context(now, random.0.random(), map, out);
         replica.follow_map(&mut cx);
         replica.tick(&mut cx);
         let (store, id) =
@@ -181,4 +186,33 @@ fn run(seed: u64, map: &ClusterMap) {
 fn arbitrary_messages_cause_no_panic() {
     let map = map();
     (0..300).for_each(|seed| run(seed, &map));
+}
+
+#[test]
+fn refused_updates_of_a_large_object_count_toward_the_work_of_a_request() {
+    let map = &map();
+    let shard = &map.shards[0];
+    let checkpoint = (Replica::<()>::first_checkpoint(Actor(7), true), 0);
+    let member = shard.replicas[0].member();
+    let mut replica = Replica::recover((shard.id, member), (Position(0), Position(u32::MAX)), checkpoint, 0);
+    let now = Now { boot_ns: 0, wall_ms: 1 };
+    let out = &mut Effects::default();
+    let mut cx = context(now, 0, map, out);
+    replica.follow_map(&mut cx);
+
+    // Each of the refused updates copies the object that the first one has written.
+    let mut updates = vec![("a".into(), Update::Increment(1)); 1_024];
+    updates[0].1 = Update::Assign(Some(vec![0; 1 << 20].into()));
+    let any = Generator(ChaCha8Rng::seed_from_u64(0)).request(map);
+    let request = Request { quorum: Some(1), operations: Operations::Update(updates), ..any };
+    let request = ClientRequest::new((), request, now, 0, Default::default());
+    replica.step(&mut cx, Input::Client(request), vec![Local::Absent; 1_024]);
+    replica.journal_mut().seal(cx.out);
+    replica.on_durable(&mut cx, replica.journal().last_index());
+
+    let mut actions = out.actions.iter();
+    let answer = actions.find_map(|action| if let Action::Reply((), answer) = action { Some(answer) } else { None });
+    let results = &answer.expect("a reply").as_ref().expect("an answer").results;
+    let count = |status| results.iter().filter(|result| **result == OpResult::Failed(status)).count();
+    assert_eq!([Status::WrongMode, Status::Busy].map(count), [3, 1_020]);
 }

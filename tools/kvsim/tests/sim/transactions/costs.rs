@@ -10,10 +10,12 @@ use kvsim::world::net::LinkQuality;
 use kvsim::world::rng::{SimRng, Stream};
 use ringkv_session::scan::ScanSpec;
 use ringkv_session::snapshot::PinLevel;
-use ringkv_session::{Action, Command, Completion, KeyRange, Transaction};
+use ringkv_session::{Action, Cause, Command, Completion, Error, KeyRange, Transaction};
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::status::Status;
 use ringkv_wire::transaction::validation::{Observation, UNCHANGED, encode_request};
+use ringkv_wire::transaction::{RangeCondition, RowDigest};
 use std::cell::Cell;
 
 /// Returns a cluster whose memtables have room for all keys.
@@ -265,4 +267,19 @@ fn snapshots_under_transfers_have_the_exact_total() {
     assert!(load.borrow().is_none() && script.counter("transaction_lock_waits") > 0, "the pins must meet locks");
     script.wait_for(load);
     script.finish();
+}
+
+#[test]
+fn range_on_all_shards_counts_once_for_each_toward_the_size_limit() {
+    let harness = roomy(3, 16).start();
+    let commit_ranges = |count: u8| {
+        let range = |first| KeyRange::prefix(vec![first; 30_000]);
+        let condition = |first| RangeCondition { keyspace: KEYSPACE, range: range(first), rows: RowDigest::default() };
+        let transaction = Transaction { commands: Vec::new(), ranges: (0..count).map(condition).collect() };
+        let client = harness.caller.client.clone();
+        harness.run(async move { commit(&client, transaction, CALL_MS).await })
+    };
+    assert!(commit_ranges(1).is_ok());
+    let result = commit_ranges(20);
+    assert!(matches!(&result, Err(Error::Rejected(it)) if it.cause == Cause::Replied(Status::TooLarge)), "{result:?}");
 }
