@@ -21,6 +21,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const CONNECTS_MAX: usize = 128;
 /// A connect counts toward [`CONNECTS_MAX`] only for this long, so that silent stores cannot block the others.
 const CONNECT_SLOT_NS: u64 = 100_000_000;
+/// A connect is *overdue* after twice the time of the last handshake, and at least this. Calls then try another replica
+/// meanwhile (RFC 8305 §5), so that a silent store does not cost them their timeout.
+const OVERDUE_NS_MIN: u64 = 50_000_000;
 /// A map request chooses among this many connections.
 const CHOICES_MAX: usize = 256;
 /// A connect takes at most this many attempt timeouts. A longer one would delay the recovery from a network outage.
@@ -158,6 +161,10 @@ pub(crate) struct Conns {
     /// The time that a connect with its handshake may take now, and at least.
     connect_timeout_ns: u64,
     attempt_timeout_ns: u64,
+    /// Twice the time of the last handshake.
+    expected_connect_ns: u64,
+    /// The connects with a lower key than this are overdue.
+    first_timely_key: u64,
     /// The connects for the map that have timed out under the present timeout.
     expired_seeds: usize,
     last_key: u64,
@@ -174,7 +181,8 @@ impl Conns {
     pub fn measure_connect(&mut self, elapsed_ns: u64) {
         let least_ns = self.attempt_timeout_ns;
         self.expired_seeds = 0;
-        self.connect_timeout_ns = elapsed_ns.saturating_mul(2).clamp(least_ns, CONNECT_FACTOR_MAX * least_ns);
+        self.expected_connect_ns = elapsed_ns.saturating_mul(2);
+        self.connect_timeout_ns = self.expected_connect_ns.clamp(least_ns, CONNECT_FACTOR_MAX * least_ns);
     }
 
     /// Counts `expired` connects for the map. The network is slow only once all `candidates` have timed out, and no
@@ -272,6 +280,21 @@ impl Conns {
         self.connecting.first_key_value().map(|(key, dialed_ns)| (*key, dialed_ns + self.connect_timeout_ns))
     }
 
+    /// Returns the next connect to become overdue, and that time (ns).
+    fn next_overdue(&self) -> Option<(ConnKey, u64)> {
+        let (&key, dialed_ns) = self.connecting.range(ConnKey(self.first_timely_key)..).next()?;
+        Some((key, dialed_ns.saturating_add(self.expected_connect_ns.max(OVERDUE_NS_MIN))))
+    }
+
+    /// Ends the wait for the connects that have become overdue.
+    #[inline]
+    pub fn mark_overdue(&mut self, now_ns: u64) {
+        while let Some((key, _)) = self.next_overdue().filter(|&(_, at_ns)| at_ns <= now_ns) {
+            self.first_timely_key = key.0 + 1;
+            self.changed.extend(self.table.get(&key).and_then(|conn| conn.store));
+        }
+    }
+
     /// Iterates over the open connections to `store`, starting with the primary.
     pub fn open_to(&self, store: StoreId) -> impl Iterator<Item = (ConnKey, &Conn)> {
         let keys = self.stores.get(&store).into_iter().flat_map(Reachability::all);
@@ -301,11 +324,12 @@ impl Conns {
         }
     }
 
-    /// Returns true if the last connection to `store` failed and no new one is open yet.
+    /// Returns true if no connection to `store` is open, and the last one has failed or its connect is overdue.
     pub fn is_failing(&self, store: StoreId) -> bool {
         let Some(reach) = self.stores.get(&store) else { return false };
         let open = reach.primary.and_then(|key| self.table.get(&key)).is_some_and(|c| c.open);
-        !open && reach.failures > 0
+        let is_overdue = reach.primary.is_some_and(|key| key.0 < self.first_timely_key);
+        !open && (reach.failures > 0 || is_overdue)
     }
 
     /// Returns a random open connection, chosen by `random`.
@@ -331,10 +355,11 @@ impl Conns {
         Some(conn)
     }
 
-    /// Returns the earliest time at which a connect times out or may start, or an idle connection is due to close.
+    /// Returns the earliest time at which a connect may start, is overdue or times out, or an idle connection closes.
     pub fn next_deadline_ns(&self) -> u64 {
         let timers = [self.dial_from_ns, self.next_sweep_ns].into_iter().filter(|&at_ns| at_ns > 0);
-        let connects = timers.chain(self.oldest_connect().map(|(_, deadline_ns)| deadline_ns));
+        let connects =
+            timers.chain(self.oldest_connect().into_iter().chain(self.next_overdue()).map(|(_, at_ns)| at_ns));
         connects.chain(self.idle_extra().map(|(_, until_ns)| until_ns)).min().unwrap_or(u64::MAX)
     }
 }

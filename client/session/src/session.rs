@@ -390,6 +390,7 @@ impl Session {
         if self.conns.expired_connect(now).is_some() {
             self.failures().expire_connects(now);
         }
+        self.conns.mark_overdue(now.boot_ns);
         self.conns.expire_dial_limit(now);
         self.conns.shrink_pool(now);
         if self.map.due_ns() <= now.boot_ns {
@@ -418,6 +419,9 @@ impl Session {
         }
         if !self.eventual.is_idle() {
             self.eventual_batches().send_queued(now);
+        }
+        if !self.conns.with_output.is_empty() {
+            self.eventual_batches().probe_for_short_calls(now);
         }
         self.conns.close_idle(&self.member, now);
         self.conns.drain_actions(out);

@@ -60,7 +60,8 @@ impl FailureHandler<'_> {
     pub(super) fn close_conn(&mut self, now: Now, key: ConnKey, cause: Cause) {
         if let Some(conn) = self.conns.table.get(&key) {
             if cause == Cause::TimedOut {
-                if let Some(store) = conn.store.filter(|&store| !self.conns.is_failing(store)) {
+                let is_first_failure = |store: &StoreId| self.conns.stores.get(store).is_none_or(|it| it.failures == 0);
+                if let Some(store) = conn.store.filter(is_first_failure) {
                     self.suspect_silent_node(now, store);
                 }
                 self.conns.record_error(self.calls, key, ConnectionError::TimedOut);

@@ -71,6 +71,9 @@ fn unavailable_shard_does_not_keep_the_window_of_large_writes() {
     w.poll();
     assert!(w.requests.is_empty(), "the window is full");
     w.advance_ms(300);
+    // The session has tried a follower meanwhile, which does not answer.
+    let stuck_shard = w.shard(&stuck).id;
+    w.requests.retain(|request| request.write().0.shard != stuck_shard);
     assert_eq!(serve_until(&mut w, large[50]), 1);
 }
 

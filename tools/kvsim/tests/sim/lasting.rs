@@ -2,6 +2,7 @@
 
 mod canaries;
 mod catch_up;
+mod deadlines;
 pub mod disk_advice;
 mod disk_items;
 pub mod disk_space;

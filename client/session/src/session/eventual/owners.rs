@@ -13,8 +13,6 @@ use std::collections::BTreeMap;
 
 /// Time for which a failure counts against a replica or a node.
 const AVOID_NS: u64 = 10_000_000_000;
-/// Time for which a shard waits for the connect to an owner before it also tries the next one (RFC 8305 §5).
-const CONNECT_WAIT_NS: u64 = 100_000_000;
 
 /// The owners to which an operation may go.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,12 +119,8 @@ impl EventualBatchHandler<'_> {
                     }
                     return Choice::Send(store, key);
                 }
-                ConnState::Connecting => {
-                    let until_ns = self.dialed_ns(store) + CONNECT_WAIT_NS;
-                    if is_promising && now.boot_ns < until_ns {
-                        return Choice::Wait(until_ns.min(wake_ns));
-                    }
-                }
+                ConnState::Connecting if is_promising && !self.conns.is_failing(store) => return Choice::Wait(wake_ns),
+                ConnState::Connecting => {}
                 ConnState::Down(until_ns) => wake_ns = wake_ns.min(until_ns),
             }
             should_wait |= match route {
@@ -139,12 +133,6 @@ impl EventualBatchHandler<'_> {
             };
         }
         if should_wait { Choice::Wait(wake_ns) } else { Choice::Exhausted }
-    }
-
-    /// Returns the time at which the connect to `store` began.
-    fn dialed_ns(&self, store: StoreId) -> u64 {
-        let conn = self.conns.stores.get(&store).and_then(|reach| self.conns.table.get(&reach.primary?));
-        conn.map_or(0, |conn| conn.dialed_ns)
     }
 
     /// Returns whether a connection to a store of `node` has failed recently, and has not been restored.

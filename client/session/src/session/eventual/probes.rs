@@ -2,10 +2,14 @@
 //!
 //! An eventual request has a long timeout, so that a slow replica does not make it fail. A probe is a map request,
 //! which a store answers at once. If nothing arrives within its attempt timeout, the session closes the connection.
+//!
+//! A call of any kind whose timeout is at most the attempt timeout could not fail over in time. If it leaves on an idle
+//! connection, a probe with a shorter timeout follows it. A slow store answers the probe, and so keeps the call.
 
 use super::Eventual;
+use super::requests::IDLE_MAX_NS;
 use crate::config::SessionConfig;
-use crate::conns::{ConnKey, Conns};
+use crate::conns::{Conn, ConnKey, Conns};
 use crate::error::Cause;
 use crate::session::handlers::{EventualBatchHandler, EventualReplyHandler};
 use crate::session::requests::{Request, RequestKind};
@@ -57,6 +61,27 @@ impl EventualBatchHandler<'_> {
                 self.probe(now, key);
             }
             self.eventual.schedule_probes(self.config, now);
+        }
+    }
+
+    /// Probes the idle connections on which this poll has sent requests, if a call has little time.
+    #[inline]
+    pub(in crate::session) fn probe_for_short_calls(&mut self, now: Now) {
+        let left_ns = self.calls.next_deadline_ns().saturating_sub(now.boot_ns);
+        if left_ns > self.config.attempt_timeout_ms * 1_000_000 {
+            return;
+        }
+        let timeout_ns = (left_ns / 2).max(silence_max_ns(self.config));
+        for at in 0..self.conns.with_output.len() {
+            let key = self.conns.with_output[at];
+            let is_idle = |conn: &&Conn| !conn.has_probe && conn.last_received_ns + IDLE_MAX_NS <= now.boot_ns;
+            let Some(least_ns) = self.conns.table.get(&key).filter(is_idle).map(|conn| conn.timeout_ns) else {
+                continue;
+            };
+            self.probe(now, key);
+            if let Some(&probe) = self.conns.table.get(&key).and_then(|conn| conn.in_flight.last()) {
+                self.requests.extend_timeout(probe, now.boot_ns + timeout_ns.max(least_ns));
+            }
         }
     }
 

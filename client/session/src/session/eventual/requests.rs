@@ -19,7 +19,7 @@ use ringkv_wire::status::Status;
 const CONN_WINDOW: usize = 256;
 /// An increment is sent only on a connection that has received something within this time. Otherwise it waits for a
 /// probe, because an increment that is lost on a dead connection has an unknown outcome and cannot be sent again.
-const IDLE_MAX_NS: u64 = 1_000_000_000;
+pub(super) const IDLE_MAX_NS: u64 = 1_000_000_000;
 /// Maximum time for which the session waits for the reply to an increment, beyond the attempt timeout.
 const INCREMENT_WAIT_MAX_MS: u64 = 60_000;
 
