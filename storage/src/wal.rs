@@ -548,6 +548,11 @@ impl<D: Disk> Wal<D> {
         reclaim::stats(&self.shared.state.borrow())
     }
 
+    /// Returns the size of the segment that is being preallocated, which [`WalStats::bytes`] does not include.
+    pub fn preallocating_bytes(&self) -> u64 {
+        self.shared.retired.borrow().zeroed_bytes()
+    }
+
     /// Returns the error that poisoned the WAL, if any.
     pub fn poison_error(&self) -> Option<StorageError> {
         self.shared.state.borrow().poison_error()

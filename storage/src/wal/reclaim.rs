@@ -49,7 +49,7 @@ impl<F> Default for SegmentPool<F> {
 
 impl<F> SegmentPool<F> {
     /// Returns the number of bytes preallocated so far for the next segment.
-    fn zeroed_bytes(&self) -> u64 {
+    pub(super) fn zeroed_bytes(&self) -> u64 {
         self.partial.as_ref().map_or(0, |partial| partial.zeroed_bytes)
     }
 }

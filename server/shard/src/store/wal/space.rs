@@ -132,7 +132,7 @@ impl WalState {
             high_watermark_bytes: Watermark::High.free_bytes(space.reserve_bytes),
             ..DiskUse::default()
         };
-        let wal_bytes = self.storage.stats().bytes;
+        let wal_bytes = self.storage.stats().bytes + self.storage.preallocating_bytes();
         disk.add(DiskItem::RetainedWal, space.retained_bytes.min(wal_bytes));
         disk.add(DiskItem::PreallocatedWal, wal_bytes.saturating_sub(space.retained_bytes));
         // The second file is created before the first, and deleted after it.
