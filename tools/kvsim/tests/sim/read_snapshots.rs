@@ -112,6 +112,8 @@ fn assert_one_entry_per_shard(nodes: usize, shards: usize) {
     assert_eq!((entries() - shards as u64, harness.counter("flushes")), before);
     harness.write_all();
     assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
+    // A snapshot needs only a majority, so a follower behind a stalled link takes its pins later.
+    harness.wait_until("all replicas have pins", || harness.counter("pins_taken") >= 3 * shards as u64);
     assert_eq!(["pins_taken", "holds_expired"].map(|name| harness.counter(name)), [3 * shards as u64, 0]);
     harness.check_history();
 }
