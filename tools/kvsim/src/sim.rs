@@ -1,8 +1,8 @@
 //! Executes one simulation run.
 //!
-//! A run has four phases. First the clients run their workload while faults are injected. In the [`progress`] phase only
-//! a majority is healed, which must serve. Then all faults end, and the cluster must settle and converge. Finally the
-//! client history is checked for lost writes and linearizability. A violation ends the first three phases early.
+//! A run has four phases. First the clients run their workload while faults are injected. In the [`progress`] phase
+//! only a majority is healed, which must serve. Then all faults end, and the cluster must settle and converge. Finally
+//! the client history is checked for lost writes and linearizability. A violation ends the first three phases early.
 
 pub mod accidents;
 mod contended;

@@ -5,11 +5,10 @@
 //!
 //! # Excuses
 //!
-//! - Any call, digest or admin command may fail during the random faults, which may leave no majority. Gap: this also
-//!   holds in a run without faults (`workload/history.rs`, `faults/operator.rs`, `sim/recovery.rs`).
-//! - Gap: no lock, bounded read, merged scan or final read of a counter has to succeed. Only their results are checked
-//!   (`workload/lock.rs`, `workload/stale_reads.rs`, `workload/scan.rs`, `workload/eventual/scan.rs`,
-//!   `workload/counters.rs`).
+//! - Any call, digest or admin command may fail during the random faults, which may leave no majority
+//!   (`workload/history.rs`, `faults/operator.rs`, `sim/recovery.rs`).
+//! - Gap: no page of an eventual scan or of the workload's snapshots, and no final read of a counter, has to succeed.
+//!   Only their results are checked (`checker/promise.rs`, `workload/counters.rs`).
 //! - A closure may end with 4 conflicts, because transactions are optimistic. Gap: a final audit that has a conflict
 //!   passes without a check (`workload/transactions.rs`, `workload/transactions/lists.rs`).
 //! - A snapshot may lose its pins, because they end with their process or lease. Gap: no such cause is required
@@ -23,23 +22,28 @@
 //!   wrong, and a majority may be lost (`plan.rs`, `sim.rs`).
 //! - A canary may discard violations, so that it reaches its checker. A run that is stopped early has no final checks,
 //!   and one with a static map has no moves to settle (`checker.rs`, `sim.rs`, `sim/recovery.rs`).
-//! - During lasting faults, a shard has 30 s to adapt, and then needs one success in 10 s, because detection takes
-//!   time. Its term may rise by 1 for leader balancing, and freely during a move (`sim/lasting.rs`).
-//! - Gap: during lasting faults, no move, split, repair, verification or watch has to make progress. The admin command
-//!   avoids faulty nodes, because each one that hangs would cost it a whole attempt timeout (`sim/lasting.rs`).
-//! - The status need not name the ends of a single faulty link, because nothing may need that link (`sim/lasting.rs`).
+//! - A promised call may take 3 s, because a slow leader keeps its shards for a while. While one shard lacks a
+//!   majority, only the keys of the probes are promised in its pool, because its transactions may lock any other key. A
+//!   call of a paused client may miss its deadline (`checker/promise.rs`).
+//! - A shard's term may rise by 1 for leader balancing, and freely during a move. A move may wait for a silent target
+//!   until that is replaced (`sim/progress.rs`).
+//! - Gap: in the progress phase, no verification has to finish, and no repair has to start. The admin command avoids
+//!   faulty nodes, because the real admin client does not run (`sim/progress.rs`, `sim/progress/probes.rs`).
+//! - The status need not name the ends of a single faulty link, because nothing may need that link (`sim/progress.rs`).
 //! - With wrong clocks, a retry may outrank its first attempt, and a write may lose against a purged delete. A first
 //!   attempt keeps 1 later write and a retry 2, which bounds an object. Gap: only a script requires that the retry of a
 //!   removed sibling or element adds nothing (`checker/eventual/retries.rs`, `checker/eventual/writes.rs`).
-//! - The status need not name a node if all nodes are slow, if it hosts no probed shard, or if its filter has dropped
-//!   nothing, because it does not stand out. Gap: it may also name sound nodes (`sim/lasting.rs`).
-//! - An eventual shard without a working majority is not probed, because it has no read quorum (`sim/lasting.rs`).
+//! - The status need not name a node if all nodes are slow, if it hosts no replica, or if its narrow or filtered
+//!   link suffices for the load, because it does not stand out.
+//!   Gap: it may also name sound nodes (`sim/progress.rs`).
+//! - An eventual call is not promised if its quorum or its chosen coordinator needs a faulty node
+//!   (`checker/promise.rs`).
 //! - [`Excuse::WrongClocks`]: after a start with a wrong clock or a step of 1 s, log time, TTLs and the order of lock
 //!   waiters are not compared with real time. A cluster cannot tell downtime from a wrong clock. Gap: one node
 //!   suffices, for the rest of the run (`faults/clock.rs`, `world/cluster/process.rs`, `workload/lock.rs`).
 //! - Log time may lag by 500 ms and lead by 2 s, and a store's time may be off by 2 s after a clock fault. Clocks have
 //!   offsets, and a store takes small steps (`checker/calls/replies.rs`, `checker.rs`).
-//! - The status may keep reporting wrong clocks, because nothing corrects them (`sim/lasting.rs`, `sim/accidents.rs`).
+//! - The status may keep reporting wrong clocks, because nothing corrects them (`sim/progress.rs`, `sim/accidents.rs`).
 //! - A lock waiter may be overtaken after a change of leader or 1.8 s after its query, because the leader keeps the
 //!   queue in memory and drops silent waiters (`workload/lock.rs`).
 //! - Reads at the level `Any` and stale pins may be of any age and ignore locks. A merged scan may miss a key that was
@@ -74,7 +78,8 @@
 //! - Resource bounds are sampled once per second, with slack for the work in flight. A WAL is bounded only when idle,
 //!   because it grows for lagging followers (`checker/bounds.rs`, `world/cluster.rs`).
 //! - On small disks, a shard must accept writes only if a greedy search, which respects the racks, fits the live data
-//!   into 75% of the space below the low watermarks. Tables also hold dead data (`sim/disk_space/placement.rs`).
+//!   into 75% of the space below the low watermarks. Tables also hold dead data. If other replicas would have to
+//!   make room, the status must name the lack of space instead (`sim/disk_space/placement.rs`).
 //! - While a node is down, the moves of its shards may wait for it. A shard without a placement may then also refuse
 //!   deletes, because a replica that does not fit is no part of a majority (`sim/disk_space/rest.rs`,
 //!   `sim/disk_space/data.rs`).
@@ -90,13 +95,12 @@
 //!
 //! # Restrictions of the faults
 //!
-//! - A seed has only some kinds of faults, so that none masks the others. Splits, added stores, eventual keyspaces,
-//!   slow links and lasting faults need an option, which keeps the meaning of a seed stable (`plan.rs`).
-//! - A run has 3 to 5 founders, up to 4 clients and 256 calls in flight, and the operator splits up to 32 shards. An
-//!   eventual run has only plain strong calls. This saves CPU time (`plan.rs`, `workload.rs`,
+//! - A seed has only some features and kinds of faults, so that none masks the others (`plan.rs`, `plan/features.rs`).
+//! - A run has 3 to 9 founders, up to 4 clients and 256 calls in flight, and the operator splits up to 32 shards. An
+//!   eventual run has fewer strong calls. This saves CPU time (`plan.rs`, `workload.rs`,
 //!   `faults/operator/split.rs`).
-//! - Most random faults last at most 15 s, and all but clock errors and damage end with the workload, so that recovery
-//!   has a deadline (`faults.rs`, `faults/net.rs`, `faults/disk.rs`).
+//! - Most random faults last at most 15 s, and all but clock errors and damage end with the progress phase, so that
+//!   recovery has a deadline (`faults.rs`, `faults/net.rs`, `faults/disk.rs`).
 //! - [`Excuse::DamageWithheld`]: damaged nodes stay a minority, and each eventual shard keeps an intact owner, because
 //!   repair needs an intact replica. With membership faults the limit is one node, because the replica count may fall
 //!   to 3. A node is damaged only after all its stores have opened (`world/cluster/damage.rs`).
@@ -107,20 +111,18 @@
 //! - A node's own identity files are always durable, because the simulator only models them (`world/cluster/node.rs`).
 //! - A corrupt node gets no further store, because a pending fault could hit it unnoticed (`faults/node.rs`).
 //! - Node clocks drift by at most 9%, because leases need that, and client clocks by 5%. One wall clock is wrong, or
-//!   all by the same amount for up to 4 s, because log time follows the median. Gap: no client's clock jumps, and no
-//!   client is paused (`faults/clock.rs`, `workload/processes.rs`).
+//!   all by the same amount for up to 4 s, because log time follows the median. A client's wall clock may jump freely
+//!   (`faults/clock.rs`, `workload/processes.rs`).
 //! - The operator keeps enough nodes for each pool, and runs one procedure per machine or setting, so that the cluster
 //!   can settle (`faults/operator.rs`, `faults/membership.rs`).
 //! - No fault hits the machines of the probes, which must reach every node. Seed names never change, so that clients
 //!   can find the cluster. Gap: the operator's links only get late requests (`workload/stale_read_probe.rs`,
 //!   `world/cluster/addresses.rs`, `faults/net.rs`).
-//! - Lasting faults leave each Raft shard a majority, without random stalls, because the shard must serve without
-//!   elections. They spare the clients' links, because no node forwards requests (`sim/lasting.rs`,
-//!   `faults/lasting.rs`).
-//! - Gap: lasting faults start on a settled cluster, take 1 min, and meet no random fault or operator. A node has only
-//!   one, and only this phase has packet filters and CPU starvation (`sim/lasting.rs`).
+//! - The sound nodes of the progress phase have no random stalls, because their shards must serve without elections. No
+//!   fault is left between a client and only one node, because no node forwards requests (`sim/progress.rs`,
+//!   `faults.rs`).
 //! - Gap: if all nodes are slow, then only in one way: up to 400 ms per link, 600 ms per disk operation, or 12% of the
-//!   CPU. The probes then write 1 byte, to spare the small memtables (`faults/lasting.rs`, `sim/lasting.rs`).
+//!   CPU. Only the probes run, and write 1 byte (`faults/lasting.rs`, `sim/progress/probes.rs`).
 //! - A small disk grows with its manifests, whose bound of 1 MiB no limit scales down (`sim/disk_space.rs`).
 //! - Gap: small disks meet one outage, restart or join, and no random fault or split (`sim/disk_space/script.rs`).
 //! - A run has one accident, on a healthy cluster, so that each loss has one cause. If a shard cannot lose a replica,

@@ -2,8 +2,8 @@
 //! succeeds.
 //!
 //! Every client passes its calls through [`Checker::promise_call`], so the promise covers every kind of call of every
-//! workload. A promised call gets at least the promised timeout. It has succeeded if the cluster has answered it, and an
-//! abort is an answer too.
+//! workload. A promised call gets at least the promised timeout. It has succeeded if the cluster has answered it, and
+//! an abort is an answer too.
 
 use super::Checker;
 use ringkv_session::{Call, Cause, Command, Completion, Error, EventualCall, EventualOp};
@@ -158,7 +158,9 @@ impl Checker {
         let shards = promise.needed_shards(&map, &call.command).filter(|shards| promise.covers(&map, shards))?;
         let must_be_prompt = promise.is_minority_silent && now_ns >= promise.rest_ns();
         let call_ms = if must_be_prompt { CALL_AT_REST_MS } else { CALL_MS + promise.turn_ms };
-        let timeout_ms = call.timeout_ms?.max(call_ms + promise.allowance_ms);
+        // A store holds a long poll on purpose, and a new leader starts that wait anew.
+        let wait_ms = if let Command::Query(query) = &call.command { query.kind.wait_ms() } else { 0 };
+        let timeout_ms = call.timeout_ms?.max(call_ms + promise.allowance_ms + 2 * wait_ms);
         call.timeout_ms = Some(timeout_ms);
         let elapsed_ms = (now_ns - promise.since_ns) / MS;
         let kind = kind_of(&call.command);

@@ -1,8 +1,9 @@
 //! The progress phase, which follows the random faults directly. Compare TigerBeetle's "liveness mode".
 //!
 //! Only a majority is healed. The other nodes keep their faults, and most get a lasting one too. The workload goes on
-//! for a while, and its clients are killed and paused. The [promise](crate::checker::promise) judges its calls and those
-//! of the probes. This module demands the rest: moves finish, leaders come to rest, and the status names each fault.
+//! for a while, and its clients are killed and paused. The [promise](crate::checker::promise) judges its calls and
+//! those of the probes. This module demands the rest: moves finish, leaders come to rest, and the status names each
+//! fault.
 
 mod faults;
 mod probes;
