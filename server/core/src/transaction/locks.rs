@@ -10,12 +10,14 @@ use ringkv_wire::range::KeyRange;
 use ringkv_wire::transaction::log::Part;
 use ringkv_wire::transaction::turn::Reservation;
 use smallvec::SmallVec;
-use std::borrow::Borrow;
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// Approximate memory of one lock in a claim and in a [`LockTable`], without its key.
 pub(super) const ENTRY_BYTES: usize = 192;
+/// The bytes that a range counts. They exceed its memory, because each key of a plain write meets all ranges.
+pub(super) const RANGE_BYTES: usize = 4096;
 
 /// A list with one item per key of a part. Most parts have one key, which then needs no allocation.
 pub type PerKey<T> = SmallVec<[T; 1]>;
@@ -40,6 +42,10 @@ impl KeyLock {
         KeyLock { keyspace, key, is_exclusive: false }
     }
 
+    fn mode(&self) -> Mode {
+        if self.is_exclusive { Mode::Exclusive } else { Mode::Shared }
+    }
+
     fn point(&self) -> Point<'_> {
         (self.keyspace, false, &self.key)
     }
@@ -62,9 +68,9 @@ impl RangeLock {
     }
 
     /// Returns whether the range has one of the sorted `keys`.
-    fn has_any(&self, keys: &[impl Borrow<KeyLock>]) -> bool {
-        let first = keys.partition_point(|it| it.borrow().point() < self.start());
-        keys.get(first).is_some_and(|it| it.borrow().point() < self.end())
+    fn has_any(&self, keys: &[KeyLock]) -> bool {
+        let first = keys.partition_point(|it| it.point() < self.start());
+        keys.get(first).is_some_and(|it| it.point() < self.end())
     }
 
     /// Returns whether the range intersects one of the sorted and disjoint `ranges`.
@@ -143,29 +149,45 @@ impl Claim {
 
     /// Returns the approximate memory of the claim and of its entries in a [`LockTable`].
     pub(super) fn bytes(&self) -> usize {
-        self.keys.iter().map(|lock| lock.key.len() + ENTRY_BYTES).sum::<usize>() + self.ranges.len() * ENTRY_BYTES
+        self.keys.iter().map(|lock| lock.key.len() + ENTRY_BYTES).sum::<usize>() + self.ranges.len() * RANGE_BYTES
     }
 }
 
 #[derive(Clone, Debug)]
 struct KeyOwner<O> {
     owner: O,
-    is_exclusive: bool,
+    mode: Mode,
 }
 
 #[derive(Clone, Debug)]
 struct RangeOwner<O> {
     owner: O,
     lock: RangeLock,
-    /// The position of the range that ends last, among this one and the earlier ones.
-    farthest: usize,
 }
 
-/// A lock that has a key in common with a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    Shared,
+    Exclusive,
+    Range,
+}
+
+/// A lock in a table that has a key in common with a lock of a claim.
 pub(super) struct Overlap<O> {
     pub owner: O,
-    /// Whether either side is exclusive, or both are ranges, in which their owners tend to insert.
-    pub is_conflict: bool,
+    pub held: Mode,
+    pub asked: Mode,
+}
+
+impl<O> Overlap<O> {
+    pub fn has_writer(&self) -> bool {
+        self.held == Mode::Exclusive || self.asked == Mode::Exclusive
+    }
+
+    /// Returns whether either side is exclusive, or both are ranges, in which their owners tend to insert.
+    pub fn is_conflict(&self) -> bool {
+        self.has_writer() || (self.held == Mode::Range && self.asked == Mode::Range)
+    }
 }
 
 /// The owners of one key's locks. The table keeps no empty list.
@@ -175,7 +197,6 @@ type Owners<O> = SmallVec<[KeyOwner<O>; 1]>;
 #[derive(Clone, Debug)]
 pub(super) struct LockTable<O> {
     keys: BTreeMap<KeyspaceId, BTreeMap<Bytes, Owners<O>>>,
-    /// Sorted by start.
     ranges: Vec<RangeOwner<O>>,
 }
 
@@ -194,12 +215,9 @@ impl<O: Copy + Eq> LockTable<O> {
     pub fn insert(&mut self, owner: O, claim: &Claim) {
         for lock in &claim.keys {
             let owners = self.keys.entry(lock.keyspace).or_default().entry(lock.key.clone()).or_default();
-            owners.push(KeyOwner { owner, is_exclusive: lock.is_exclusive });
+            owners.push(KeyOwner { owner, mode: lock.mode() });
         }
-        if !claim.ranges.is_empty() {
-            self.ranges.extend(claim.merged_ranges().into_iter().map(|lock| RangeOwner { owner, lock, farthest: 0 }));
-            self.index_ranges();
-        }
+        self.ranges.extend(claim.merged_ranges().into_iter().map(|lock| RangeOwner { owner, lock }));
     }
 
     pub fn remove(&mut self, owner: O, claim: &Claim) {
@@ -217,89 +235,51 @@ impl<O: Copy + Eq> LockTable<O> {
         }
         if !claim.ranges.is_empty() {
             self.ranges.retain(|it| it.owner != owner);
-            self.index_ranges();
         }
     }
 
-    fn index_ranges(&mut self) {
-        // The stable sort merges sorted runs in linear time.
-        self.ranges.sort_by(|a, b| a.lock.start().cmp(&b.lock.start()));
-        let mut farthest = 0;
-        for at in 0..self.ranges.len() {
-            if self.ranges[at].lock.end() > self.ranges[farthest].lock.end() {
-                farthest = at;
-            }
-            self.ranges[at].farthest = farthest;
-        }
-    }
-
-    fn owners_of(&self, keyspace: KeyspaceId, key: &[u8]) -> impl Iterator<Item = &KeyOwner<O>> + use<'_, O> {
-        self.keys.get(&keyspace).and_then(|keys| keys.get(key)).into_iter().flatten()
-    }
-
-    /// Iterates over the owners whose locks on `key` itself conflict with another.
-    pub fn key_conflicts(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> impl Iterator<Item = O> {
-        self.owners_of(keyspace, key).filter(move |it| is_exclusive || it.is_exclusive).map(|it| it.owner)
-    }
-
-    /// Iterates over the owners whose locks conflict with a lock on `key`. It finds the first in logarithmic time.
+    /// Iterates over the owners whose locks conflict with a lock on `key`.
     pub fn conflicts_on(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> impl Iterator<Item = O> {
-        let point = (keyspace, false, key);
+        let owners = self.keys.get(&keyspace).and_then(|keys| keys.get(key)).into_iter().flatten();
+        let owners = owners.filter(move |it| is_exclusive || it.mode == Mode::Exclusive);
         // Ranges have only shared locks, which conflict with no other shared lock.
         let ranges = if is_exclusive { &self.ranges[..] } else { &[] };
-        let first = ranges.partition_point(|it| ranges[it.farthest].lock.end() <= point);
-        let started = ranges[first..].iter().take_while(move |it| it.lock.start() <= point);
-        let of_ranges = started.filter(move |it| point < it.lock.end()).map(|it| it.owner);
-        self.key_conflicts(keyspace, key, is_exclusive).chain(of_ranges)
-    }
-
-    /// Returns the keys of `claim` that could conflict with a range of the table.
-    fn exclusive_keys<'c>(&self, claim: &'c Claim) -> PerKey<&'c KeyLock> {
-        let keys = if self.ranges.is_empty() { &[] } else { &claim.keys[..] };
-        keys.iter().filter(|lock| lock.is_exclusive).collect()
-    }
-
-    /// Iterates over the owners whose locks conflict with the keys of `claim`. An owner may appear several times.
-    pub fn conflicts_on_keys(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        let of_keys = claim.keys.iter().flat_map(|it| self.key_conflicts(it.keyspace, &it.key, it.is_exclusive));
-        let exclusive = self.exclusive_keys(claim);
-        of_keys.chain(self.ranges.iter().filter(move |it| it.lock.has_any(&exclusive)).map(|it| it.owner))
+        let ranges = ranges.iter().filter(move |it| it.lock.keyspace == keyspace && it.lock.range.contains(key));
+        owners.map(|it| it.owner).chain(ranges.map(|it| it.owner))
     }
 
     /// Iterates over the owners whose locks conflict with `claim`. An owner may appear several times.
     pub fn conflicts(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        self.conflicts_on_keys(claim).chain(self.writers_in_ranges(claim))
+        self.overlaps(claim).filter(Overlap::has_writer).map(|it| it.owner)
     }
 
     /// Iterates over the owners of the exclusive locks on the keys and in the ranges of `claim`.
     pub fn writers(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        let on_keys = claim.keys.iter().flat_map(|lock| self.key_conflicts(lock.keyspace, &lock.key, false));
-        on_keys.chain(self.writers_in_ranges(claim))
+        self.overlaps(claim).filter(|it| it.held == Mode::Exclusive).map(|it| it.owner)
     }
 
-    fn writers_in_ranges(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        self.owners_in_ranges(claim).filter(|it| it.is_exclusive).map(|it| it.owner)
-    }
-
-    fn owners_in_ranges(&self, claim: &Claim) -> impl Iterator<Item = &KeyOwner<O>> {
-        let keys = claim.merged_ranges().into_iter().flat_map(|lock| self.keys_in(lock.keyspace, &lock.range));
-        keys.flat_map(|(_, owners)| owners)
-    }
-
-    /// Iterates over all locks that have a key in common with `claim`. An owner may appear several times.
+    /// Iterates over all locks that have a key in common with `claim`. Each appears at most twice.
     pub fn overlaps(&self, claim: &Claim) -> impl Iterator<Item = Overlap<O>> {
         let on_keys = claim.keys.iter().flat_map(|lock| {
-            let owners = self.owners_of(lock.keyspace, &lock.key);
-            owners.map(|it| Overlap { owner: it.owner, is_conflict: it.is_exclusive || lock.is_exclusive })
+            let owners = self.keys.get(&lock.keyspace).and_then(|keys| keys.get(&lock.key)).into_iter().flatten();
+            owners.map(|it| Overlap { owner: it.owner, held: it.mode, asked: lock.mode() })
         });
-        let exclusive = self.exclusive_keys(claim);
         let merged = claim.merged_ranges();
-        let of_ranges = self.ranges.iter().filter_map(move |it| {
-            let is_conflict = it.lock.has_any(&exclusive) || it.lock.meets_any(&merged);
-            (is_conflict || it.lock.has_any(&claim.keys)).then_some(Overlap { owner: it.owner, is_conflict })
+        let keys = merged.clone().into_iter().flat_map(|lock| self.keys_in(lock.keyspace, &lock.range));
+        let owners = keys.flat_map(|(_, owners)| owners);
+        let in_ranges = owners.map(|it| Overlap { owner: it.owner, held: it.mode, asked: Mode::Range });
+        // Most tables have no range, and then need no copy of the keys.
+        let exclusive = LazyCell::new(|| Vec::from_iter(claim.keys.iter().filter(|it| it.is_exclusive).cloned()));
+        let of_ranges = self.ranges.iter().filter_map(move |RangeOwner { owner, lock }| {
+            let asked = if lock.has_any(&exclusive) {
+                Mode::Exclusive
+            } else if lock.meets_any(&merged) {
+                Mode::Range
+            } else {
+                lock.has_any(&claim.keys).then_some(Mode::Shared)?
+            };
+            Some(Overlap { owner: *owner, held: Mode::Range, asked })
         });
-        let in_ranges =
-            self.owners_in_ranges(claim).map(|it| Overlap { owner: it.owner, is_conflict: it.is_exclusive });
         on_keys.chain(of_ranges).chain(in_ranges)
     }
 
@@ -316,7 +296,9 @@ impl<O: Copy + Eq> LockTable<O> {
     /// Iterates over the exclusive locks in `range`, in key order. The range must not be inverted.
     pub fn exclusive_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, O)> {
         let keys = self.keys_in(keyspace, range);
-        keys.flat_map(|(key, owners)| owners.iter().filter(|it| it.is_exclusive).map(move |it| (key, it.owner)))
+        keys.flat_map(|(key, owners)| {
+            owners.iter().filter(|it| it.mode == Mode::Exclusive).map(move |it| (key, it.owner))
+        })
     }
 }
 
@@ -373,7 +355,7 @@ mod tests {
             let owners = |is_wanted: fn([Option<bool>; 2]) -> bool| {
                 BTreeSet::from_iter(pairs.iter().filter(|(_, pair)| is_wanted(*pair)).map(|(owner, _)| *owner))
             };
-            let excluding = table.overlaps(&asked).filter(|it| it.is_conflict).map(|it| it.owner);
+            let excluding = table.overlaps(&asked).filter(Overlap::is_conflict).map(|it| it.owner);
             assert_eq!(BTreeSet::from_iter(excluding), owners(|it| it.contains(&Some(true)) || it == [None; 2]));
             assert_eq!(BTreeSet::from_iter(table.overlaps(&asked).map(|it| it.owner)), owners(|_| true));
             assert_eq!(BTreeSet::from_iter(table.conflicts(&asked)), owners(|it| it.contains(&Some(true))));

@@ -6,7 +6,7 @@
 
 mod turns;
 
-use super::locks::{Claim, LockTable};
+use super::locks::{Claim, LockTable, RANGE_BYTES};
 use super::state::TransactionState;
 use super::turns::{Turns, Writer};
 use super::{MS, Output, RESEND_NS, Usage};
@@ -34,7 +34,7 @@ const STUCK_AGE: Timeout = Timeout { min_ms: 5_000, commits: 40 };
 const UNREPEATED_NS: u64 = 10_000 * MS;
 /// Approximate memory of a part or a waiter, without its keys and values.
 const OVERHEAD_BYTES: usize = 1024;
-/// Approximate memory of the lock on one key or range.
+/// Approximate memory of the lock on one key.
 const LOCK_BYTES: usize = 256;
 
 /// The event that a plain request waits for.
@@ -221,7 +221,8 @@ pub struct Participant<W> {
 /// Returns the most memory that `part` may take until it is evaluated, in bytes.
 pub fn part_bytes(part: &Part) -> usize {
     let Weight { keys, value_reads } = part.weight();
-    OVERHEAD_BYTES + part.bytes() + (keys + part.ranges.len()) * LOCK_BYTES + value_reads * READ_VALUE_BYTES_MAX
+    let lock_bytes = keys * LOCK_BYTES + part.ranges.len() * RANGE_BYTES;
+    OVERHEAD_BYTES + part.bytes() + lock_bytes + value_reads * READ_VALUE_BYTES_MAX
 }
 
 /// Returns whether an applied part may write a key that `part` has read. Once the end of that part is applied too,
@@ -321,7 +322,7 @@ impl<W> Participant<W> {
     /// Returns whether a plain write must wait, because of a lock on `key` or an earlier write that waits for it.
     pub fn blocks_write(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> bool {
         self.is_locked(keyspace, key, is_exclusive)
-            || self.awaited.key_conflicts(keyspace, key, is_exclusive).any(|it| matches!(it, Waiter::Write(_)))
+            || self.awaited.conflicts_on(keyspace, key, is_exclusive).any(|it| matches!(it, Waiter::Write(_)))
     }
 
     fn meets_stuck_lock(&self, now_ns: u64, claim: &Claim) -> bool {

@@ -21,7 +21,7 @@
 mod tests;
 
 use super::MS;
-use super::locks::{Claim, ENTRY_BYTES, LockTable};
+use super::locks::{Claim, ENTRY_BYTES, LockTable, Mode, RANGE_BYTES};
 use super::participant::KEY_WAIT;
 use crate::commit_time::{CommitTime, Timeout};
 use crate::lock_queue::GRACE;
@@ -41,8 +41,6 @@ const WRITE_RETRY: Timeout = Timeout { min_ms: 150, commits: 2 };
 const JOIN: Timeout = Timeout { min_ms: 150, commits: 2 };
 /// The most by which one request advances the places, so that no client can exhaust them.
 const PLACE_STEP_MAX: u64 = 1 << 24;
-/// The bytes that a turn and each of its ranges count. They exceed the memory, because both are searched linearly.
-const ITEM_BYTES: usize = 4096;
 
 /// The answer to a request for a turn.
 #[derive(Debug)]
@@ -137,10 +135,11 @@ impl Turn {
 }
 
 /// Returns the memory of a turn. Its claim keeps the first request, and a repetition waits for its reply.
+/// The turn itself counts like a range, because turns are also searched linearly.
 fn charged_bytes(asked: &Reservation) -> usize {
     let bounds = asked.ranges.iter().flat_map(|range| range.end.iter().chain([&range.start]));
     let keys = asked.keys.iter().map(|(key, _)| key).chain(bounds);
-    keys.map(|key| 2 * key.len() + ENTRY_BYTES).sum::<usize>() + ITEM_BYTES * (1 + asked.ranges.len())
+    keys.map(|key| 2 * key.len() + ENTRY_BYTES).sum::<usize>() + RANGE_BYTES * (1 + asked.ranges.len())
 }
 
 #[derive(Debug)]
@@ -288,7 +287,7 @@ impl<W> Turns<W> {
     pub fn on_commit(&mut self, keyspace: KeyspaceId, owner: u64) {
         let turn = self.ids.get(&(keyspace, owner)).map(|id| &self.turns[id]);
         let Some(turn) = turn.filter(|turn| turn.writes && turn.lease().is_some()) else { return };
-        for overlap in self.queued.overlaps(&turn.claim).filter(|overlap| overlap.is_conflict) {
+        for overlap in self.queued.overlaps(&turn.claim).filter(|overlap| overlap.is_conflict()) {
             self.pending.entry(overlap.owner).and_modify(|pending| pending.has_seen_commit = true);
         }
     }
@@ -381,7 +380,8 @@ impl<W> Turns<W> {
 
     /// Iterates over the turns for which the keys of `claim` must wait.
     pub(super) fn delaying(&self, writer: Writer, claim: &Claim) -> impl Iterator<Item = u64> {
-        self.active.conflicts_on_keys(claim).filter(move |&id| self.delays(id, writer))
+        let on_keys = self.active.overlaps(claim).filter(|it| it.has_writer() && it.asked != Mode::Range);
+        on_keys.map(|it| it.owner).filter(move |&id| self.delays(id, writer))
     }
 
     /// Records that a write has arrived. Returns whether it must wait for a turn.
@@ -402,7 +402,7 @@ impl<W> Turns<W> {
         let mut are_readers_paused = false;
         for overlap in self.active.overlaps(&turn.claim).chain(self.queued.overlaps(&turn.claim)) {
             let other = &self.turns[&overlap.owner];
-            let excludes = overlap.is_conflict || turn.is_alone || other.is_alone;
+            let excludes = overlap.is_conflict() || turn.is_alone || other.is_alone;
             let must_wait = match other.stage {
                 // A chain of turns that share a key would otherwise keep its writers out.
                 Stage::Holding(lease) => {
@@ -461,7 +461,7 @@ impl<W> Turns<W> {
             return;
         }
         debug_assert!(
-            self.active.overlaps(&turn.claim).all(|it| !it.is_conflict || self.turns[&it.owner].lease().is_none()),
+            self.active.overlaps(&turn.claim).all(|it| !it.is_conflict() || self.turns[&it.owner].lease().is_none()),
             "the claims of two holders must not conflict"
         );
         // A reader that joins others takes over their start, so that the waiting writes precede none of them.

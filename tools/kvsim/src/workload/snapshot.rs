@@ -70,7 +70,7 @@ impl SnapshotReader {
                 return;
             }
             let level = *rng.pick(&[PinLevel::Snapshot, PinLevel::Snapshot, PinLevel::Shard, PinLevel::Stale]);
-            // Uneven delays let writes fall between the cuts, and the long ones stand for a paused client, whose holds expire.
+            // Uneven delays let writes fall between the cuts, and the long ones are pauses that let holds expire.
             let delay_ms = *rng.pick(&[0, 0, 0, 5, 30, 30, 30, HOLD_MS + 200]);
             let delay = async |_: &Call| exec.sleep(rng.below(2) * delay_ms * MS).await;
             let is_audited = workload.has_transactions && level == PinLevel::Snapshot;
