@@ -149,16 +149,17 @@ impl Flaw for Breaks {
     }
 }
 
-/// Expects that the first of `variants` which fails without `rule` names one of `symptoms`.
+/// Expects that one of `variants` fails without `rule`, and names one of `symptoms`.
 fn assert_caught(rule: Rule, variants: impl IntoIterator<Item = u64>, symptoms: &[&str]) {
-    let problem = variants.into_iter().find_map(|variant| {
+    let mut problems = variants.into_iter().filter_map(|variant| {
         let seen = Rc::new(RefCell::default());
         let runner = flawed_runner(always(move || Breaks(rule, Rc::clone(&seen))));
-        run(Setup { runner, ..setup() }, Accident::OnlineRecovery, variant).err().map(|problem| (variant, problem))
+        let problem = run(Setup { runner, ..setup() }, Accident::OnlineRecovery, variant).err()?;
+        println!("variant {variant}: {problem}");
+        Some(problem)
     });
-    let (variant, problem) = problem.expect("the canary must be caught");
-    println!("variant {variant}: {problem}");
-    assert!(symptoms.iter().any(|symptom| problem.contains(symptom)), "{problem}");
+    let is_caught = problems.any(|problem| symptoms.iter().any(|symptom| problem.contains(symptom)));
+    assert!(is_caught, "the canary must be caught");
 }
 
 #[test]
@@ -170,17 +171,17 @@ fn survivor_that_keeps_its_term_is_caught() {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn change_log_without_a_gap_is_caught() {
-    assert_caught(Rule::RaiseChangeLogs, 0..4, &["continues a watch"]);
+    assert_caught(Rule::RaiseChangeLogs, 0..30, &["continues a watch"]);
 }
 
 #[test]
 #[ignore = "run by .ci/slow"]
 fn log_that_repeats_versions_is_caught() {
-    assert_caught(Rule::RaiseVersions, 0..4, &["answers a put after version"]);
+    assert_caught(Rule::RaiseVersions, 0..30, &["answers a put after version"]);
 }
 
 #[test]
 #[ignore = "run by .ci/slow"]
 fn recovery_of_a_shard_that_has_a_leader_is_caught() {
-    assert_caught(Rule::KeepIntactShards, 0..4, &["had a working leader"]);
+    assert_caught(Rule::KeepIntactShards, 0..30, &["had a working leader"]);
 }

@@ -1,7 +1,7 @@
 //! Planted bugs that the checks of lasting faults must catch, and one that must do no harm.
 
 use super::{disk_space, io_errors, wait_for_status};
-use crate::harness::{KEYS, Setup};
+use crate::harness::{KEYS, MS, Setup};
 use kvsim::plan::{Feature, Options};
 use kvsim::world::flaw::{Flaw, flawed_runner};
 use kvsim::world::host::VirtualHost;
@@ -37,7 +37,9 @@ impl Flaw for BlankHeartbeats {
 #[ignore = "run by .ci/slow"]
 fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught() {
     for (hides_conditions, expected) in [(false, "; the status is "), (true, "; the status is healthy")] {
-        let options = Options { seconds: Some(1), shards: Some(4), ..Options::only([Feature::Progress]) };
+        // The first promised calls end within this time.
+        let until_ns = Some(12_000 * MS);
+        let options = Options { seconds: Some(1), shards: Some(4), until_ns, ..Options::only([Feature::Progress]) };
         let is_caught = |seed| {
             let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
             let violations = kvsim::sim::run_with(seed, &options, runner).violations;
