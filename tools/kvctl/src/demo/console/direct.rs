@@ -141,6 +141,8 @@ impl<'m> Target<'m> {
                 Kind::Read
             }
             Call::Eventual(operations, quorum) => {
+                // An unfit store passes on only the first attempts, and no other attempt follows this one.
+                let header = RequestHeader { attempt: u16::MAX, ..header };
                 eventual::Request { header, keyspace, quorum, is_strict: false, operations, attempts: None }
                     .encode(&mut body);
                 Kind::Eventual
