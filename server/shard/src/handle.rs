@@ -55,6 +55,8 @@ pub struct ShardView {
     pub commit_records: usize,
     /// Whether the replica's tree is corrupt and awaits repair.
     pub is_corrupt: bool,
+    /// Whether the replica has deleted its tree to fit a snapshot, and has no state until then.
+    pub is_discarded: bool,
 }
 
 /// The depths of a store's queues. Each queue is bounded, which the simulator checks.

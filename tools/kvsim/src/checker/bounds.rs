@@ -109,6 +109,7 @@ mod tests {
             prepared_parts: 0,
             commit_records: 0,
             is_corrupt: false,
+            is_discarded: false,
         };
         let id = StoreId::new(1, 0);
         let queues = StoreQueues::default();

@@ -38,6 +38,7 @@ impl Store {
                 prepared_parts: state.replica.transactions().part_count(),
                 commit_records: state.replica.transactions().commit_count(),
                 is_corrupt: status.corruption.is_some(),
+                is_discarded: state.replica.has_discarded_tree(),
             }
         });
         StoreView {

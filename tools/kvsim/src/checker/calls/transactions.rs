@@ -340,7 +340,8 @@ impl Checker {
             let index = replica.state_index.min(shard.last_index());
             let found = (replica.prepared_parts, replica.commit_records);
             let expected = shard.open_transactions(index);
-            if replica.is_corrupt {
+            // Such a replica has no state. It is compared again once a snapshot has replaced its tree.
+            if replica.is_corrupt || replica.is_discarded {
                 if shard.had_parts_since(index) {
                     self.count("parts_across_repairs");
                 }

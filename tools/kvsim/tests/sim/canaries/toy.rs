@@ -189,6 +189,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         raft_bytes: 0,
         prepared_parts: 0,
         commit_records: 0,
+        is_discarded: false,
         is_corrupt: false,
     });
     StoreView {
