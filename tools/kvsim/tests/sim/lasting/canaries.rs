@@ -39,7 +39,9 @@ fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught(
     for (hides_conditions, expected) in [(false, "; the status is "), (true, "; the status is healthy")] {
         // The first promised calls end within this time.
         let until_ns = Some(12_000 * MS);
-        let options = Options { seconds: Some(1), shards: Some(4), until_ns, ..Options::only([Feature::Progress]) };
+        let small =
+            Options { nodes: Some(3), stores: Some(1), ops_per_s: Some(10), ..Options::only([Feature::Progress]) };
+        let options = Options { seconds: Some(1), shards: Some(4), until_ns, ..small };
         let is_caught = |seed| {
             let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
             let violations = kvsim::sim::run_with(seed, &options, runner).violations;
