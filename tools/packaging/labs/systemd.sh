@@ -6,7 +6,7 @@ cgroup_type=cgroup2
 page=deploy/deployment.md
 steps=(
     install_release_before upgrade_under_load purge_keeps_only_the_data
-    install_cluster package_is_complete connect_application
+    install_cluster package_is_complete start_waits_for_the_clock connect_application
     "start_cluster_load bin" restart_each_node restart_halts_if_a_node_stays_down crash_and_reboot
     back_up_by_hand back_up_by_timer replace_machine "check_load cluster"
     purge_keeps_only_the_data reinstall_finds_the_data guide_is_covered
@@ -141,6 +141,20 @@ package_is_complete() {
     # An unknown key is only a warning.
     fails prints . on db1 'sudo systemd-analyze verify --man=no /usr/lib/systemd/system/{kvnode,ringkv}*' 2>/dev/null
     fails on db2 kvctl put key intruder --seeds db2:7400
+}
+
+# The machines share the kernel's clock, so a script stands in for timedatectl.
+start_waits_for_the_clock() {
+    local stub=$lab/machines/db3/usr/local/bin/timedatectl
+    printf '%s\n' '#!/bin/sh' 'echo NTP=yes' 'echo NTPSynchronized=no' | install /dev/stdin "$stub"
+    on db3 sudo timeout 30 systemctl restart kvnode
+    on db3 'sudo systemctl stop kvnode; sudo rm /run/kvnode/waited'
+    fails on db3 sudo timeout 5 systemctl start kvnode
+    prints '^start-pre$' property db3 kvnode SubState
+    sed -i s/=no/=yes/ "$stub"
+    on db3 sudo timeout 30 systemctl start kvnode
+    rm "$stub"
+    eventually "the cluster is healthy" is_healthy
 }
 
 connect_application() {
