@@ -39,6 +39,8 @@ const MS: u64 = 1_000_000;
 const MEMBERSHIP_GAP_NS: u64 = 5_000 * MS;
 /// The average interval between two splits. In two minutes, 4 shards become about 32.
 const SPLIT_GAP_NS: u64 = 4_000 * MS;
+/// The time within which a failed store must reopen on a healed disk, which may then become slow.
+const REOPEN_NS: u64 = 10_000 * MS;
 
 /// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +132,11 @@ impl FaultInjector {
         exec.spawn(self.group, async move { fault.inject().await });
     }
 
+    /// Returns the machines of the workload's clients and of the operator.
+    fn client_machines(&self) -> Vec<Machine> {
+        self.clients.machines().into_iter().chain([self.operator.machine]).collect()
+    }
+
     /// Returns the faults injected so far, in order.
     pub fn injected(&self) -> Vec<InjectedFault> {
         self.injected.borrow().clone()
@@ -148,7 +155,7 @@ impl FaultInjector {
         cluster.net.heal_links_except(|from, to| (is_faulty(from) && is_peer(to)) || (is_faulty(to) && is_peer(from)));
         (0..cluster.plan.workload.clients).for_each(|n| self.clients.pause(n, false));
         for (n, node) in cluster.nodes.iter().enumerate() {
-            for sender in self.clients.machines().into_iter().chain([self.operator.machine]) {
+            for sender in self.client_machines() {
                 cluster.net.deliver_next_late(sender, node.machine, None);
             }
             cluster.update_record(n);
@@ -157,6 +164,8 @@ impl FaultInjector {
                 continue;
             }
             node.disk().heal();
+            node.is_filled.set(false);
+            node.may_fail_until_ns.update(|until_ns| until_ns.min(cluster.exec.now_ns() + REOPEN_NS));
             node.latency.set_slow((0, 0));
             node.latency.set_slow_reads(0, 0);
             node.latency.hang_until(0);

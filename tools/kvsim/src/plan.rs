@@ -118,7 +118,9 @@ pub struct Plan {
     /// The kinds of split faults, one of which accompanies another fault about every 4 s. They have their own RNG
     /// streams too.
     pub split_faults: Vec<FaultKind>,
-    /// The phase with small disks, if the run has it.
+    /// The disk size of each machine until all faults end. Empty if the disks are unlimited.
+    pub disk_bytes: Vec<u64>,
+    /// The phase that checks the placement, if the run has it.
     pub disk_space: Option<DiskSpacePlan>,
     /// The size from which the cluster splits a shard by itself. `None` means the default, which no run reaches.
     pub split_bytes: Option<u64>,
@@ -154,17 +156,17 @@ impl Plan {
         let mut without = options.without.clone();
         // Listed kinds replace all others, and most checks need the meta group.
         if options.faults.is_some() || options.static_map {
-            without.extend([Feature::Membership, Feature::Accident, Feature::SmallDisks]);
+            without.extend([Feature::Membership, Feature::Accident, Feature::Placement]);
         }
         if options.faults.is_some() {
             without.extend([Feature::GrayFailures, Feature::ClientFaults, Feature::AddedStores]);
         }
         if options.static_map {
-            without.extend([Feature::Eventual, Feature::Progress]);
+            without.extend([Feature::Eventual, Feature::Progress, Feature::SmallDisks]);
         }
         let features = features::draw(seed, &options.with, &without);
-        if features.contains(&Feature::SmallDisks) {
-            Plan::with_small_disks(seed, options, features)
+        if features.contains(&Feature::Placement) {
+            Plan::with_placement(seed, options, features)
         } else if features.contains(&Feature::LostNodes) {
             Plan::with_lost_nodes(seed, options, features)
         } else {
@@ -214,6 +216,7 @@ impl Plan {
             slow_reads: seed % 4 != 1 && options.faults.is_none() && has(Feature::Commands),
             membership_faults: Vec::new(),
             split_faults: Vec::new(),
+            disk_bytes: Vec::new(),
             disk_space: None,
             split_bytes: None,
             replace_after_ms: 60_000,
@@ -239,6 +242,9 @@ impl Plan {
         }
         if has(Feature::Splits) {
             plan.choose_splits();
+        }
+        if has(Feature::SmallDisks) {
+            plan.choose_small_disks();
         }
         for (feature, kinds) in FaultKind::OF_FEATURES {
             let weight = if has(feature) { 1 + plan.faults.len() / 8 } else { 0 };

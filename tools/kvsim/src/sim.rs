@@ -194,6 +194,7 @@ impl Simulation {
         let cluster = &self.cluster;
         let exec = &self.cluster.exec;
         let plan = &cluster.plan;
+        let small_disks = self.start_small_disks();
         (0..plan.nodes).for_each(|n| cluster.start(n));
         (0..plan.workload.clients).for_each(|n| self.clients.start(n));
         exec.spawn(self.harness_group, self.faults.clone().run(plan.load_ns));
@@ -213,6 +214,7 @@ impl Simulation {
         self.run_until(plan.load_ns, || false);
         let may_go_on = !cluster.checker.has_violations() && !self.is_stopped();
         if may_go_on && (!has_progress_phase || self.check_progress()) {
+            exec.kill(small_disks);
             self.faults.heal_all_but(&BTreeSet::new());
             if plan.beyond_fault_model { self.read_surviving_keys() } else { self.check_recovery() }
         }

@@ -6,8 +6,10 @@
 //! an abort is an answer too.
 
 use super::Checker;
+use crate::world::net::Machine;
 use ringkv_session::{Call, Cause, Command, Completion, Error, EventualCall, EventualOp};
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId};
+use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo};
 use ringkv_wire::status::Status;
 use std::cell::RefMut;
@@ -115,6 +117,10 @@ impl Promise {
             Command::Query(query) => query.shard.pool(),
             Command::Eventual(call) => return Some(vec![self.eventual_shard(map, call)?]),
             Command::Map => return Some(Vec::new()),
+            // The pin may be left on any one of the stores.
+            Command::StoreQuery(page) if page.query.kind == QueryKind::Scan => {
+                return page.stores.iter().all(|store| self.is_sound(store.node)).then(Vec::new);
+            }
             // These name a store or a map that only a faulty node may have.
             Command::StoreQuery(_) | Command::Status { .. } | Command::RefreshMap { .. } => return None,
             Command::Sleep | Command::Stats => return None,
@@ -128,9 +134,13 @@ impl Promise {
         let (shard, default_quorum) = match &call.op {
             EventualOp::Get | EventualOp::LastWrite => (map.shard_of(call.keyspace, &call.key)?, setting.read_quorum),
             EventualOp::Update(_) => (map.shard_of(call.keyspace, &call.key)?, setting.write_quorum),
+            // A scan reads its owners one after the other.
+            EventualOp::Scan(read) if read.only.is_none() => (map.shard(read.shard)?, setting.read_quorum),
             EventualOp::Scan(_) | EventualOp::Inspect(_) => return None,
         };
-        let quorum = call.quorum.or(default_quorum).unwrap_or(0);
+        // An owner that has failed and left still counts, so that the quorums overlap with earlier ones.
+        let majority = map.eventual_pool(shard.id)?.majority();
+        let quorum = call.quorum.or(default_quorum).unwrap_or(majority);
         let has_coordinator = call.via.is_none_or(|node| self.is_sound(node));
         (has_coordinator && self.has_quorum(map, shard, quorum.into())).then_some(shard.id)
     }
@@ -163,21 +173,23 @@ impl Checker {
         let timeout_ms = call.timeout_ms?.max(call_ms + promise.allowance_ms + 2 * wait_ms);
         call.timeout_ms = Some(timeout_ms);
         let elapsed_ms = (now_ns - promise.since_ns) / MS;
-        let kind = kind_of(&call.command);
+        let kind = kind_of(&call.command) + &call.level.map_or(String::new(), |level| format!(" ({level:?})"));
         let description =
             format!("{kind} with a timeout of {timeout_ms} ms, {elapsed_ms} ms after the last fault began");
         Some(PromisedCall { description, shards, since_ns: promise.since_ns })
     }
 
     /// Reports a promised call that the cluster has not answered.
-    pub fn judge_call(&self, call: PromisedCall, completion: &Completion) {
+    pub fn judge_call(&self, call: PromisedCall, client: Machine, completion: &Completion) {
         let promise = self.promise();
         if promise.since_ns != call.since_ns || !promise.covers(&self.newest_map(), &call.shards) {
             return;
         }
         drop(promise);
         match find_failure(completion) {
-            Some(failure) => self.report_broken_promise(&format!("{} fails: {failure}", call.description)),
+            Some(failure) => {
+                self.report_broken_promise(&format!("{} fails on {client:?}: {failure}", call.description))
+            }
             None => self.count("promised_calls"),
         }
     }
@@ -197,6 +209,8 @@ fn kind_of(command: &Command) -> String {
         Command::Transaction(_) => "a transaction".to_owned(),
         Command::Query(query) => format!("a query of the kind {:?}", query.kind),
         Command::Eventual(call) if call.update().is_some() => "an eventual write".to_owned(),
+        Command::StoreQuery(_) => "a page of a snapshot".to_owned(),
+        Command::Eventual(call) if matches!(call.op, EventualOp::Scan(_)) => "a page of an eventual scan".to_owned(),
         Command::Eventual(_) => "an eventual read".to_owned(),
         _ => "a request for the map".to_owned(),
     }

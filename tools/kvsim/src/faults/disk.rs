@@ -33,6 +33,8 @@ impl Fault {
                     self.start_transactions(KEYSPACE, None).await;
                 }
                 let limit = Some(node.disk().used() + free);
+                node.is_filled.set(true);
+                self.cluster().has_filled_disk.set(true);
                 if self.rng.ratio(1, 2) {
                     node.disk().set_size(limit)
                 } else {
@@ -42,6 +44,7 @@ impl Fault {
                 let sequence = self.cluster().checker.model().sequence();
                 self.sleep_between_ms(500, 10_000).await;
                 node.disk().set_size(None);
+                node.is_filled.set(false);
                 if free == 0 && node.id().is_some_and(|id| checker.had_parts_since(id, sequence)) {
                     checker.count("parts_across_full_disks");
                 }
@@ -53,7 +56,7 @@ impl Fault {
     }
 
     async fn inject_errors(&self, nodes: Vec<usize>) {
-        self.cluster().disk_errors_expected.set(true);
+        nodes.iter().for_each(|&n| self.nodes()[n].may_fail_until_ns.set(u64::MAX));
         let disks: Vec<_> = nodes.into_iter().map(|n| self.nodes()[n].disk()).collect();
         let fault = match self.kind {
             FaultKind::BadRange => return self.bad_ranges(&disks).await,

@@ -60,7 +60,7 @@ impl Fault {
         let Some(plan) = &self.cluster().plan.eventual else { return };
         let (_, replicas, shards) = *self.rng.pick(&plan.keyspaces);
         let shards = if self.rng.ratio(1, 3) { 3 - shards } else { shards };
-        if self.admin(create_keyspace(&name, *self.rng.pick(&Resolve::ALL), replicas, shards)).await {
+        if self.injector.create(create_keyspace(&name, *self.rng.pick(&Resolve::ALL), replicas, shards)).await {
             self.sleep_between_ms(0, *self.rng.pick(&[1_000, 10_000])).await;
             self.insist(Command::DropKeyspace { name, id: None }).await;
         }

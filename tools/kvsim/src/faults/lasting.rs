@@ -107,13 +107,15 @@ impl LastingFault {
         }
     }
 
-    /// Draws a fault that only slows a cluster down, even if all nodes have it.
-    pub fn for_all(rng: &SimRng) -> LastingFault {
-        *rng.pick(&[
+    /// Draws 1 to 3 faults that only slow a cluster down, even if all nodes have them.
+    pub fn for_all(rng: &SimRng) -> Vec<LastingFault> {
+        let faults = [
             LastingFault::StarvedCpu(rng.between(20, 200)),
             LastingFault::SlowDisk(rng.between(50, 600)),
             LastingFault::SlowNetwork(rng.between(20, 400)),
-        ])
+        ];
+        let first = *rng.pick(&faults);
+        faults.into_iter().filter(|&fault| fault == first || rng.ratio(1, 4)).collect()
     }
 
     /// Returns the longest commit time if all nodes have this fault: a round trip, a write and a sync.
@@ -181,7 +183,11 @@ impl LastingFault {
             LastingFault::Down => cluster.start(n),
             LastingFault::Paused => cluster.pause(n, is_on),
             LastingFault::SlowDisk(ms) => node.latency.set_slow(if is_on { (ms * MS / 2, ms * MS) } else { (0, 0) }),
-            LastingFault::FullDisk => node.disk().set_size(is_on.then(|| node.disk().used())),
+            LastingFault::FullDisk => {
+                node.is_filled.set(is_on);
+                cluster.has_filled_disk.set(true);
+                node.disk().set_size(is_on.then(|| node.disk().used()));
+            }
             LastingFault::Cut(direction) => links(direction).for_each(|(from, to)| net.set_cut(from, to, is_on)),
             LastingFault::Filter(direction, filter) => {
                 links(direction).for_each(|(from, to)| net.set_filter(from, to, is_on.then_some(filter)));

@@ -42,7 +42,7 @@ impl Fault {
     fn random_pair(&self) -> (Machine, Machine) {
         let a = self.nodes()[self.random_node()].machine;
         let mut all = self.machines();
-        all.extend(self.injector.clients.machines());
+        all.extend(self.injector.client_machines());
         all.retain(|m| *m != a);
         let b = *self.rng.pick(&all);
         if self.rng.ratio(1, 2) { (a, b) } else { (b, a) }
@@ -84,7 +84,7 @@ impl Fault {
         let isolated = self.nodes()[self.random_node()].machine;
         let mut others = self.machines();
         if self.rng.ratio(1, 2) {
-            others.extend(self.injector.clients.machines());
+            others.extend(self.injector.client_machines());
         }
         others.retain(|m| *m != isolated);
         self.set_partition(&[isolated], &others, true);
@@ -93,7 +93,7 @@ impl Fault {
     }
 
     async fn partition_client(&self) {
-        let client = *self.rng.pick(&self.injector.clients.machines());
+        let client = *self.rng.pick(&self.injector.client_machines());
         let machines = self.machines();
         self.set_partition(&[client], &machines, true);
         self.sleep_between_ms(50, 4_000).await;
@@ -117,7 +117,7 @@ impl Fault {
             };
             sides[side as usize].push(machine);
         }
-        for client in self.injector.clients.machines() {
+        for client in self.injector.client_machines() {
             if let Some(side) = sides.get_mut(self.rng.below(3) as usize) {
                 side.push(client);
             }

@@ -8,12 +8,14 @@ mod transactions;
 
 use super::{Fault, FaultInjector, MS};
 use crate::plan::FaultKind;
+use crate::plan::Feature;
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
 use crate::world::executor::TaskGroup;
 use crate::world::net::Machine;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::{Command, SettingsChange};
+use ringkv_wire::ring::topology::DEFAULT_POOL;
 use ringkv_wire::store_status::Cause;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -66,6 +68,28 @@ impl FaultInjector {
     /// Returns the operator's procedures that have not completed.
     pub fn running_procedures(&self) -> Vec<FaultKind> {
         self.operator.running.borrow().clone()
+    }
+
+    /// Like [`FaultInjector::admin`] for a split or a new keyspace. A refusal must have a cause that the run has had.
+    pub(super) async fn create(&self, command: Command) -> bool {
+        let Err(reason) = self.admin_client().call(command.clone()).await else { return true };
+        let plan = &self.cluster.plan;
+        let has_fault = |is_kind: fn(FaultKind) -> bool| self.injected().iter().any(|fault| is_kind(fault.kind));
+        let lacks_space = plan.has(Feature::SmallDisks) || self.cluster.has_filled_disk.get();
+        let is_past_random_faults = self.cluster.exec.now_ns() >= plan.load_ns;
+        let has_faulty_node = is_past_random_faults || has_fault(|kind| kind != FaultKind::Split);
+        let is_dropped = matches!(command, Command::Split(shard) if shard.pool() != DEFAULT_POOL);
+        let causes = [
+            ("of disk space", lacks_space),
+            ("too few working replicas", has_faulty_node),
+            ("active nodes, but the cluster has", plan.is_elastic()),
+            ("does not exist", is_dropped),
+            ("only the shards of strong keyspaces", is_dropped),
+        ];
+        if !causes.iter().any(|&(words, has_arisen)| has_arisen && reason.contains(words)) {
+            self.cluster.checker.report_violation(format!("{command:?} is refused without a cause: {reason}"));
+        }
+        false
     }
 
     /// Sends an admin command until it is applied or refused. Returns whether it was applied.

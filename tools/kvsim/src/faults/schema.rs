@@ -83,7 +83,8 @@ impl Fault {
         let replicas = has_own_pool.then_some(if is_fragile { 1 } else { 3 });
         let shards = has_own_pool.then(|| *self.rng.pick(&[1, 2, 4]));
         if self
-            .admin(Command::CreateKeyspace {
+            .injector
+            .create(Command::CreateKeyspace {
                 name: name.clone(),
                 routing: Routing::Whole,
                 replicas,

@@ -36,8 +36,10 @@ pub enum Feature {
     TinyLimits,
     /// Each machine has 100 Mbit/s, half of the seeds have a round trip of 50 ms, and values have up to 16 MiB.
     SlowLinks,
-    /// Small disks of unequal sizes, growing hash tags and an expiring cache.
+    /// Small disks of unequal sizes, which a growing hash tag fills during the random faults.
     SmallDisks,
+    /// After the workload, the placement of growing data on small disks is compared with an independent search.
+    Placement,
     /// After the random faults, only a majority is healed. Each shard that has one must serve within 5 s.
     Progress,
     /// In the progress phase, all nodes are slow instead.
@@ -58,13 +60,14 @@ const CONFLICTS: &[(Feature, Feature)] = &[
     (Feature::BeyondFaultModel, Feature::Contention),
     // The meta group must keep its five voters, and each shard its three replicas, until the nodes are lost.
     (Feature::LostNodes, Feature::Membership),
-    // The checks of small disks must know all data and all nodes.
-    (Feature::SmallDisks, Feature::Faults),
-    (Feature::SmallDisks, Feature::Commands),
-    (Feature::SmallDisks, Feature::Splits),
-    (Feature::SmallDisks, Feature::TinyLimits),
-    (Feature::SmallDisks, Feature::SlowLinks),
-    (Feature::SmallDisks, Feature::Progress),
+    // The search for a placement must know all data and all nodes, and sets the sizes of the disks itself.
+    (Feature::Placement, Feature::SmallDisks),
+    (Feature::Placement, Feature::Faults),
+    (Feature::Placement, Feature::Commands),
+    (Feature::Placement, Feature::Splits),
+    (Feature::Placement, Feature::TinyLimits),
+    (Feature::Placement, Feature::SlowLinks),
+    (Feature::Placement, Feature::Progress),
 ];
 
 impl Feature {
@@ -87,9 +90,9 @@ impl Feature {
             Feature::GrayFailures | Feature::ClientFaults => 50,
             Feature::Eventual | Feature::Splits => 30,
             Feature::Contention | Feature::AddedStores => 20,
-            Feature::SlowCluster | Feature::LostNodes | Feature::TinyLimits => 12,
+            Feature::SlowCluster | Feature::LostNodes | Feature::TinyLimits | Feature::SmallDisks => 12,
             Feature::SlowLinks | Feature::BeyondFaultModel => 5,
-            Feature::SmallDisks => 3,
+            Feature::Placement => 3,
         }
     }
 
@@ -101,7 +104,7 @@ impl Feature {
             Feature::Accident | Feature::BeyondFaultModel => Some(Feature::Faults),
             Feature::Snapshots | Feature::Transactions => Some(Feature::Commands),
             Feature::Contention => Some(Feature::Transactions),
-            Feature::SmallDisks => Some(Feature::Eventual),
+            Feature::Placement => Some(Feature::Eventual),
             Feature::SlowCluster => Some(Feature::Progress),
             Feature::LostNodes => Some(Feature::Accident),
             _ => None,

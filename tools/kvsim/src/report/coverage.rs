@@ -227,7 +227,7 @@ fn pairs(
 /// Returns whether a run counts toward coverage. During its workload it must attempt at least 50 operations per virtual
 /// second, and at least 30% of them must be acknowledged. A run with small disks always counts.
 pub fn is_eligible(outcome: &Outcome) -> bool {
-    if outcome.features.contains(&Feature::SmallDisks) {
+    if outcome.features.contains(&Feature::Placement) {
         return true;
     }
     let (attempted, acknowledged) = outcome.load_operations;

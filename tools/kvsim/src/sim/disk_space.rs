@@ -8,6 +8,7 @@
 //! - While the data is constant, the moves end within 180 s, no replica moves back and forth, and no disk is filled.
 
 mod data;
+pub(super) mod mixed;
 mod placement;
 mod rest;
 mod script;
@@ -98,12 +99,9 @@ impl Simulation {
 }
 
 impl Phase {
-    /// Keeps each disk at its planned size plus that of its manifests.
     async fn limit_disks(self: Rc<Phase>) {
         while !self.has_ended.get() {
-            for (node, bytes) in self.cluster.nodes.iter().zip(&self.plan.disk_bytes) {
-                node.disk().set_size(Some(bytes + manifest_bytes(node)));
-            }
+            resize_disks(&self.cluster, &self.plan.disk_bytes);
             self.cluster.exec.sleep(RESIZE_INTERVAL_NS).await;
         }
     }
@@ -202,6 +200,13 @@ impl Phase {
             Some(format!("{id} has {} KiB on {}", bytes >> 10, nodes.join(" ")))
         });
         Vec::from_iter(disks.chain(shards)).join(", ")
+    }
+}
+
+/// Gives each disk its planned size plus that of its manifests, unless a fault has taken its space.
+fn resize_disks(cluster: &Cluster, disk_bytes: &[u64]) {
+    for (node, bytes) in cluster.nodes.iter().zip(disk_bytes).filter(|(node, _)| !node.is_filled.get()) {
+        node.disk().set_size(Some(bytes + manifest_bytes(node)));
     }
 }
 

@@ -22,7 +22,7 @@ use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
-use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaRole, ShardInfo, ShardState};
 use ringkv_wire::store_status::Cause;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +42,8 @@ const LARGE_TRANSFERS: u64 = 4;
 const TURN_MS: u64 = 5_000;
 const POLL_NS: u64 = 100 * MS;
 const SURVEY_INTERVAL_NS: u64 = 1_000 * MS;
+/// The causes that lie in the machine of the named store. A faulty link has two ends, and either may be named.
+const OWN_FAULTS: [Cause; 5] = [Cause::SlowDisk, Cause::SlowCpu, Cause::DiskFull, Cause::Failed, Cause::Dead];
 
 /// A shard in one revision, which changes with each move.
 type Revision = (ShardId, u64);
@@ -68,7 +70,8 @@ impl Simulation {
         promise.turn_ms = if cluster.plan.has(Feature::Contention) { TURN_MS } else { 0 };
         if !cluster.plan.has(Feature::Faults) {
             promise.situation = "the run has had no fault".to_owned();
-            promise.set_terms(0, cluster.map().nodes.iter().map(|node| node.id).collect(), transfer_ms(cluster));
+            let following = follow_nodes(cluster.clone(), BTreeSet::new(), 0, cluster.plan.load_ns);
+            cluster.exec.spawn(self.harness_group, following);
         }
         cluster.exec.spawn(self.harness_group, probes::write_values(cluster.clone(), self.clients.clone()));
     }
@@ -94,7 +97,7 @@ impl Simulation {
         let clients = self.clients.clone();
         let named = RefCell::default();
         let phase = Rc::new(Phase { cluster: cluster.clone(), clients, group, rng, faults, start_ns, end_ns, named });
-        exec.spawn(group, phase.clone().follow_nodes());
+        exec.spawn(group, follow_nodes(cluster.clone(), phase.faults.machines(), phase.faults.allowance_ms(), end_ns));
         exec.spawn(group, phase.clone().follow_status());
         exec.spawn(group, phase.clone().disturb_clients());
         exec.spawn(group, phase.clone().require_rest());
@@ -129,6 +132,16 @@ impl Simulation {
     }
 }
 
+/// Keeps the promise informed of the sound nodes. The operator's procedures may stop and start some, and disks may fill.
+async fn follow_nodes(cluster: Rc<Cluster>, faulty: BTreeSet<usize>, allowance_ms: u64, until_ns: u64) {
+    while cluster.exec.now_ns() < until_ns {
+        let is_sound = |&n: &usize| !faulty.contains(&n) && faults::is_intact(&cluster, n);
+        let sound = (0..cluster.nodes.len()).filter(is_sound).filter_map(|n| cluster.nodes[n].id()).collect();
+        cluster.checker.promise().set_terms(cluster.exec.now_ns(), sound, allowance_ms + transfer_ms(&cluster));
+        cluster.exec.sleep(POLL_NS).await;
+    }
+}
+
 /// Returns the time for which the large values of other calls may occupy a slow link.
 fn transfer_ms(cluster: &Cluster) -> u64 {
     cluster.plan.bandwidth.map_or(0, |bytes_per_s| LARGE_TRANSFERS * VALUE_BYTES_MAX as u64 * 1_000 / bytes_per_s)
@@ -157,20 +170,6 @@ impl Phase {
         self.cluster.checker.report_broken_promise(problem);
     }
 
-    /// Keeps the promise informed of the sound nodes. The operator's procedures may still stop and start some.
-    async fn follow_nodes(self: Rc<Phase>) {
-        let cluster = &self.cluster;
-        let faulty = self.faults.machines();
-        loop {
-            let now_ns = cluster.exec.now_ns();
-            let is_sound = |&n: &usize| !faulty.contains(&n) && faults::is_intact(cluster, n);
-            let sound = (0..cluster.nodes.len()).filter(is_sound).filter_map(|n| cluster.nodes[n].id()).collect();
-            let allowance_ms = self.faults.allowance_ms() + transfer_ms(cluster);
-            cluster.checker.promise().set_terms(now_ns, sound, allowance_ms);
-            cluster.exec.sleep(POLL_NS).await;
-        }
-    }
-
     /// Asks for the status once per second, as `kvctl` computes it.
     async fn follow_status(self: Rc<Phase>) {
         let cluster = &self.cluster;
@@ -184,7 +183,19 @@ impl Phase {
             }
             let status = health.summary().unwrap_or_else(|| "healthy".to_owned());
             cluster.checker.promise().situation = format!("the status is {status}; {}", self.faults.describe(cluster));
+            self.check_blame(asked_ns, &health);
             cluster.exec.sleep_until(asked_ns + SURVEY_INTERVAL_NS).await;
+        }
+    }
+
+    /// Demands that the status reports no fault of a sound node's own machine, once its earlier faults have passed.
+    fn check_blame(&self, asked_ns: u64, health: &Health) {
+        let promise = self.cluster.checker.promise();
+        let blamed = OWN_FAULTS.iter().filter_map(|cause| health.problems.get(cause)).flat_map(|it| &it.stores);
+        let sound = blamed.copied().find(|store| asked_ns >= promise.rest_ns() && promise.is_sound(store.node));
+        drop(promise);
+        if let Some(store) = sound {
+            self.report(&format!("the status blames the sound store {store}"));
         }
     }
 
@@ -303,7 +314,22 @@ impl Phase {
             }
             // The light load of the probes may fit a narrow link.
             LastingFault::NarrowLink(_) => false,
+            LastingFault::SlowNetwork(_) | LastingFault::PacketLoss(_) => self.has_sound_peers(n, 2),
+            LastingFault::SlowDisk(_) | LastingFault::StarvedCpu(_) => self.has_sound_peers(n, 1),
             _ => true,
         }
+    }
+
+    /// Returns whether a store of machine `n` has at least `count` sound peers, and more than faulty ones. Slowness is
+    /// relative to the peers, and the two ends of a single slow link look alike.
+    fn has_sound_peers(&self, n: usize, count: usize) -> bool {
+        let map = self.cluster.map();
+        let promise = self.cluster.checker.promise();
+        let node = self.cluster.nodes[n].id().and_then(|id| map.node(id));
+        node.into_iter().flat_map(NodeInfo::store_ids).any(|own| {
+            let peers = BTreeSet::from_iter(map.shards_on(own).flat_map(ShardInfo::stores).filter(|it| *it != own));
+            let sound = peers.iter().filter(|peer| promise.is_sound(peer.node)).count();
+            sound >= count && 2 * sound > peers.len()
+        })
     }
 }

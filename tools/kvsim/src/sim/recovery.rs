@@ -126,10 +126,10 @@ impl Simulation {
             if cluster.plan.workload.mix_percent > 0 {
                 let rng = SimRng::new(cluster.plan.seed, Stream::Client, caller.number << 8 | 1);
                 let workload = Rc::new(cluster.plan.workload.clone());
-                let job = Job { caller, rng, workload, timeout_ms: PROBE_TIMEOUT_MS };
+                let job = Job { caller, rng, workload, timeout_ms: LIVENESS_TIMEOUT_MS };
                 counters::audit(&job).await;
                 if job.workload.has_transactions {
-                    transactions::audit(&Job { timeout_ms: LIVENESS_TIMEOUT_MS, ..job }).await;
+                    transactions::audit(&job).await;
                 }
             }
             done.set(true);

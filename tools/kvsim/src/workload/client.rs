@@ -107,6 +107,7 @@ impl Client {
     /// Pauses (SIGSTOP) or resumes the client's process. Its calls in flight may then miss their deadlines.
     pub fn pause(&self, is_paused: bool) {
         let host = &self.0.host;
+        tracing::debug!(target: "kvsim", "the client on {:?} is paused: {is_paused}", host.machine());
         host.exec().pause(host.group(), is_paused);
         self.0.pauses.update(|pauses| pauses + u64::from(is_paused));
     }
@@ -125,7 +126,7 @@ impl Client {
         let completion = self.run(call).await;
         checker.end_call(pending, &completion);
         if let Some(promised) = promised.filter(|_| self.0.pauses.get() == pauses) {
-            checker.judge_call(promised, &completion);
+            checker.judge_call(promised, self.0.host.machine(), &completion);
         }
         completion
     }

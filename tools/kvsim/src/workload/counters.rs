@@ -29,11 +29,14 @@ pub(super) async fn increment(job: &Job) {
 /// Checks the final value of every counter.
 pub(crate) async fn audit(job: &Job) {
     for counter in 0..COUNTERS {
-        add(job, counter, 0).await;
+        if !add(job, counter, 0).await {
+            job.report_violation(format!("Exact sum: counter{counter} is unreadable after all faults ended"));
+        }
     }
 }
 
-async fn add(job: &Job, counter: usize, delta: i64) {
+/// Returns whether the cluster has answered.
+async fn add(job: &Job, counter: usize, delta: i64) -> bool {
     let sums = &job.caller.history.ledgers.sums;
     let key = Bytes::from(format!("counter{counter}"));
     let lowest = sums.borrow().applied[counter] + delta;
@@ -42,7 +45,7 @@ async fn add(job: &Job, counter: usize, delta: i64) {
         job.atomic(Command { conditions: Vec::new(), steps: vec![step(&key, Action::Increment(delta))] }).await;
     let mut sums = sums.borrow_mut();
     let bounds = lowest..=sums.possible[counter];
-    match result {
+    match &result {
         Ok(Commit { results, .. }) if matches!(results[..], [StepResult::Number(sum)] if bounds.contains(&sum)) => {
             sums.applied[counter] += delta;
         }
@@ -55,6 +58,7 @@ async fn add(job: &Job, counter: usize, delta: i64) {
             Outcome::Unknown => {}
         },
     }
+    result.is_ok()
 }
 
 /// Moves an amount between two accounts, under conditions on the versions that it has read. The same command then reads

@@ -84,10 +84,15 @@ pub(crate) async fn put_all(job: &Job, keys: &[(KeyspaceId, String)]) -> bool {
 
 /// Reads the final state, which must be readable.
 pub(crate) async fn audit(job: &Job) {
-    for result in [lists::audit(job).await, invariants::audit_bank(job).await, invariants::audit_index(job).await] {
-        if let Err(error) = result {
-            job.report_violation(format!("Transaction: a final read failed after all faults ended: {error}"));
-        }
+    // A conflict with the last calls of the workload checks nothing, so each audit runs until it has none.
+    let audits = async {
+        while !lists::audit(job).await? {}
+        while !invariants::audit_bank(job).await? {}
+        while !invariants::audit_index(job).await? {}
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = audits.await {
+        job.report_violation(format!("Transaction: a final read failed after all faults ended: {error}"));
     }
 }
 

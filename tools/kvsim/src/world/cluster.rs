@@ -44,8 +44,8 @@ use std::sync::Arc;
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// The size up to which a client batches writes into one entry.
 const COMMAND_BATCH_BYTES: u64 = 1 << 20;
-/// Time that a node has for a graceful shutdown before it is killed.
-const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
+/// Time that a node has for a graceful shutdown before it is killed, as in `kvnode`.
+const SHUTDOWN_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// A function that runs a store: [`ringkv_shard::store::run`], or a faulty store that tests the checkers.
 pub type StoreRunner = Rc<dyn Fn(VirtualHost, StoreConfig, StoreHandle) -> StoreFuture>;
@@ -72,8 +72,8 @@ pub struct Cluster {
     pub checker: Rc<Checker>,
     /// The recent events of each node.
     pub events: Rc<Events>,
-    /// Whether disk errors have been injected. If so, a store may fail, and must then reopen.
-    pub disk_errors_expected: Cell<bool>,
+    /// Whether a fault has ever taken the free space of a disk.
+    pub has_filled_disk: Cell<bool>,
     /// The number of pools that may have fewer than 3 replicas because of the operator. Such a pool survives no damage.
     pub fragile_pools: Cell<usize>,
     /// Whether the checker follows the stores. It knows only one history, and so cannot follow a rollback.
@@ -135,7 +135,7 @@ impl Cluster {
             nodes,
             events,
             runner,
-            disk_errors_expected: Cell::new(false),
+            has_filled_disk: Cell::new(false),
             fragile_pools: Cell::new(0),
             is_observed: Cell::new(true),
             foreign_seeds: RefCell::default(),
@@ -192,6 +192,11 @@ impl Cluster {
         self.nodes.iter().flat_map(|node| node.stores.borrow().clone()).collect()
     }
 
+    /// Lets every store fail, for a script that injects disk errors itself.
+    pub fn expect_disk_errors(&self) {
+        self.nodes.iter().for_each(|node| node.may_fail_until_ns.set(u64::MAX));
+    }
+
     /// Runs the periodic checks on every open store.
     pub fn check_stores(&self) {
         if !self.is_observed() {
@@ -200,7 +205,8 @@ impl Cluster {
         let mut views = Vec::new();
         for running in self.running_stores() {
             let Some(view) = running.handle.observe() else { continue };
-            if view.failed && !self.disk_errors_expected.get() && !self.is_corrupt(view.id) {
+            let may_fail = |n: usize| self.exec.now_ns() < self.nodes[n].may_fail_until_ns.get();
+            if view.failed && !self.index_of(view.id.node).is_some_and(may_fail) && !self.is_corrupt(view.id) {
                 self.checker.report_violation(format!("{} failed without a disk fault", view.id));
             }
             if view.awaiting_reset && !self.is_corrupt(view.id) {
@@ -274,6 +280,7 @@ impl Cluster {
         self.exec.add_to_trace(0xdead_0000 + n as u64);
         self.record(n, Event::Killed(power_loss));
         self.exec.kill(group);
+        node.is_paused.set(false);
         self.net.process_died(group, power_loss);
         for running in node.stores.take() {
             self.collect_counters(&running);
@@ -291,7 +298,7 @@ impl Cluster {
         }
     }
 
-    /// Shuts node `n` down gracefully, and kills it if that takes more than 3 s.
+    /// Shuts node `n` down gracefully. That must end within 10 s, unless the process is paused or its disk is slow.
     pub async fn shutdown(&self, n: usize) {
         let node = &self.nodes[n];
         let Some(group) = node.process.get() else { return };
@@ -299,7 +306,15 @@ impl Cluster {
         running.iter().for_each(|running| running.handle.shutdown());
         let deadline_ns = self.exec.now_ns() + SHUTDOWN_TIMEOUT_NS;
         let ended = |r: &RunningStore| r.result.borrow().is_some();
-        while self.exec.now_ns() < deadline_ns && !running.iter().all(ended) && node.process.get() == Some(group) {
+        let mut is_delayed = false;
+        while !running.iter().all(ended) && node.process.get() == Some(group) {
+            is_delayed |= node.is_paused.get() || node.latency.is_slow();
+            if self.exec.now_ns() >= deadline_ns {
+                if !is_delayed {
+                    self.checker.report_violation(format!("the shutdown of node{} does not end", n + 1));
+                }
+                break;
+            }
             self.exec.sleep(10_000_000).await;
         }
         if node.process.get() == Some(group) {
@@ -322,6 +337,7 @@ impl Cluster {
     pub fn pause(&self, n: usize, paused: bool) {
         if let Some(group) = self.nodes[n].process.get() {
             self.exec.pause(group, paused);
+            self.nodes[n].is_paused.set(paused);
             self.record(n, Event::Paused(paused));
         }
     }

@@ -25,7 +25,7 @@ fn idle_store_reports_a_poisoned_wal_immediately() {
     let harness = Setup { nodes: 1, limits, ..Setup::static_map() }.start();
     harness.fill(40_000);
     harness.sleep(2_000);
-    harness.cluster.disk_errors_expected.set(true);
+    harness.cluster.expect_disk_errors();
     let is_poisoned = || {
         assert_eq!(harness.view(0).unwrap().queues.wal_batches, 0, "an append would report the failure by itself");
         harness.counter("wal_poisoned") == 1

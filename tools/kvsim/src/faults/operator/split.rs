@@ -27,7 +27,7 @@ impl Fault {
             if self.aims_at_parts(5) {
                 self.start_transactions(KEYSPACE, Some(shard)).await;
             }
-            let is_done = self.admin(Command::Split(shard)).await;
+            let is_done = self.injector.create(Command::Split(shard)).await;
             self.cluster().checker.count(if is_done { "splits_accepted" } else { "splits_refused" });
         }
     }

@@ -11,8 +11,8 @@ use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
 
-const VALUE_BYTES: u64 = 30_000;
-const CALL_TIMEOUT_MS: u64 = 2_000;
+pub(super) const VALUE_BYTES: u64 = 30_000;
+pub(super) const CALL_TIMEOUT_MS: u64 = 2_000;
 const READ_TIMEOUT_MS: u64 = 10_000;
 const RETRY_NS: u64 = 1_000 * MS;
 /// A writer gives up after this long if its shard has no placement.

@@ -45,8 +45,8 @@ pub struct DiskSpacePlan {
 }
 
 impl Plan {
-    /// Returns the plan of a run with small disks. A brief eventual workload without faults precedes the phase.
-    pub(crate) fn with_small_disks(seed: u64, options: &Options, features: Features) -> Plan {
+    /// Returns the plan of a run that checks the placement. A brief eventual workload without faults precedes the phase.
+    pub(crate) fn with_placement(seed: u64, options: &Options, features: Features) -> Plan {
         let rng = SimRng::new(seed, Stream::Plan, 30);
         let options = Options {
             nodes: options.nodes.or(Some(*rng.pick(&[3, 4, 4, 5, 6, 6, 7]))),
@@ -81,7 +81,7 @@ impl Plan {
     }
 }
 
-fn small_limits() -> StoreLimits {
+pub(super) fn small_limits() -> StoreLimits {
     StoreLimits {
         memtable_bytes: 128 << 10,
         cache_bytes: 256 << 10,
@@ -96,7 +96,7 @@ fn small_limits() -> StoreLimits {
 }
 
 /// Draws small and large disks, so that a tag can fill a small one and still fit well on a large one.
-fn draw_disks(rng: &SimRng, machines: usize, reserve_bytes: u64) -> Vec<u64> {
+pub(super) fn draw_disks(rng: &SimRng, machines: usize, reserve_bytes: u64) -> Vec<u64> {
     let large_percent = *rng.pick(&[0, 50, 70, 70]);
     let kib = |_| if rng.ratio(large_percent, 100) { rng.between(5_500, 7_500) } else { rng.between(1_500, 2_500) };
     (0..machines).map(kib).map(|kib| 3 * reserve_bytes + (kib << 10)).collect()

@@ -3,6 +3,7 @@
 use super::{MS, SLOW_COMMITS};
 use crate::faults::lasting::{LastingFault, Reach};
 use crate::plan::Feature;
+use crate::sim::disk_space::mixed::has_space;
 use crate::world::cluster::Cluster;
 use crate::world::executor::TaskGroup;
 use crate::world::rng::SimRng;
@@ -19,15 +20,15 @@ const RECOVERY_MS: u64 = 3_000;
 pub(super) enum Faults {
     /// These machines keep their random faults. Most also get a lasting one.
     Minority(BTreeMap<usize, Option<(LastingFault, Reach)>>),
-    /// All nodes are healed, and then become slow in the same way.
-    All(LastingFault),
+    /// All nodes are healed, and then become slow in the same ways.
+    All(Vec<LastingFault>),
 }
 
-/// Returns whether machine `n` runs a member whose files are intact.
+/// Returns whether machine `n` runs a member whose files are intact, and whose disk has space.
 pub(super) fn is_intact(cluster: &Cluster, n: usize) -> bool {
     let node = &cluster.nodes[n];
     let is_member = node.id().is_some_and(|id| cluster.map().node(id).is_some());
-    is_member && node.is_up() && !node.is_corrupt() && !cluster.is_exiting(n)
+    is_member && node.is_up() && !node.is_corrupt() && !cluster.is_exiting(n) && has_space(cluster, n)
 }
 
 impl Faults {
@@ -81,11 +82,16 @@ impl Faults {
         })
     }
 
+    /// Returns whether the disk operations of all nodes take long. A process without CPU time sees them end late.
+    pub(super) fn are_all_disks_slow(&self) -> bool {
+        matches!(self, Faults::All(faults) if !matches!(faults[..], [LastingFault::SlowNetwork(_)]))
+    }
+
     /// Returns the time by which each bound grows because all nodes are slow.
     pub(super) fn allowance_ms(&self) -> u64 {
         match self {
             Faults::Minority(_) => 0,
-            Faults::All(fault) => RECOVERY_MS + SLOW_COMMITS * fault.commit_ms(),
+            Faults::All(faults) => RECOVERY_MS + SLOW_COMMITS * faults.iter().map(|it| it.commit_ms()).sum::<u64>(),
         }
     }
 
@@ -98,8 +104,8 @@ impl Faults {
                     exec.spawn(group, fault.inject_reaching(reach, cluster.clone(), n, until_ns));
                 }
             }
-            &Faults::All(fault) => {
-                for n in 0..cluster.nodes.len() {
+            Faults::All(faults) => {
+                for (n, fault) in (0..cluster.nodes.len()).flat_map(|n| faults.iter().map(move |&fault| (n, fault))) {
                     let cluster = cluster.clone();
                     exec.spawn(group, async move {
                         cluster.exec.sleep(RECOVERY_MS * MS).await;
@@ -114,7 +120,7 @@ impl Faults {
     pub(super) fn describe(&self, cluster: &Cluster) -> String {
         let faults = match self {
             Faults::Minority(faults) => faults,
-            Faults::All(fault) => return format!("all nodes have {fault:?}"),
+            Faults::All(faults) => return format!("all nodes have {faults:?}"),
         };
         let describe = |(&n, fault): (&usize, &Option<(LastingFault, Reach)>)| {
             let name = cluster.nodes[n].id().map_or_else(|| format!("machine {n}"), |id| id.to_string());

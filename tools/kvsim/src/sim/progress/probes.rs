@@ -89,7 +89,7 @@ impl Phase {
         let is_quiet = cluster.plan.workload_end_ns <= self.start_ns;
         let may_write = !is_quiet || cluster.exec.now_ns() >= self.start_ns + READ_ONLY_NS;
         // The memtables of a run hold only a few large values, so those would overload disks that are all slow.
-        let bytes = if self.faults.allowance_ms() > 0 { 1 } else { LARGE_VALUE_BYTES };
+        let bytes = if self.faults.are_all_disks_slow() { 1 } else { LARGE_VALUE_BYTES };
         let mut keys = Vec::from_iter(key_per_shard(&cluster.map(), PRIVATE_PREFIX).into_values());
         while keys.len() > ROUND_SHARDS_MAX {
             keys.swap_remove(rng.below(keys.len() as u64) as usize);

@@ -73,10 +73,9 @@ pub(super) async fn play_bank(job: &Job) {
     }
 }
 
-pub(super) async fn audit_bank(job: &Job) -> Result<(), Error> {
+pub(super) async fn audit_bank(job: &Job) -> Result<bool, Error> {
     let rows = transact(job, async |closure: &mut Closure| get_rows(closure, (0..ACCOUNTS).map(account)).await).await?;
-    rows.into_iter().for_each(|rows| check_bank(&job.caller, &rows));
-    Ok(())
+    Ok(rows.inspect(|rows| check_bank(&job.caller, rows)).is_some())
 }
 
 /// Checks the accounts among `rows`, which must be of one instant.
@@ -116,11 +115,10 @@ pub(super) async fn play_index(job: &Job) {
     }
 }
 
-pub(super) async fn audit_index(job: &Job) -> Result<(), Error> {
+pub(super) async fn audit_index(job: &Job) -> Result<bool, Error> {
     let range = KeyRange::prefix(format!("{PREFIX}index/"));
     let rows = transact(job, async |closure: &mut Closure| closure.scan(range.clone(), 100, false).await).await?;
-    rows.into_iter().for_each(|rows| check_index(&job.caller, &rows));
-    Ok(())
+    Ok(rows.inspect(|rows| check_index(&job.caller, rows)).is_some())
 }
 
 /// Checks the users and the index entries among `rows`, which must be of one instant.

@@ -182,7 +182,7 @@ pub(super) async fn play(job: &Job) {
 }
 
 /// Reads all lists of the workload's keyspace, which exposes any lost append.
-pub(super) async fn audit(job: &Job) -> Result<(), Error> {
+pub(super) async fn audit(job: &Job) -> Result<bool, Error> {
     let end = job.caller.history.ledgers.lists.borrow().active().end;
     for steps in Vec::from_iter((0..end).map(|list| ListStep::read(KEYSPACE, list))).chunks(ACTIVE_LISTS as usize) {
         let read_all = async {
@@ -192,9 +192,11 @@ pub(super) async fn audit(job: &Job) -> Result<(), Error> {
             let values = found.collect::<Result<Vec<_>, Error>>()?;
             Ok((closure.end(RUNS_MAX).await? != Verdict::Conflict).then_some(values))
         };
-        record(job, steps, read_all).await?;
+        if !record(job, steps, read_all).await? {
+            return Ok(false);
+        }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Records the active lists among the `rows` of a snapshot as one transaction.

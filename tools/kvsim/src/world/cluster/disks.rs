@@ -48,6 +48,11 @@ impl DiskLatency {
         self.extra_ns.set(slow_ns);
     }
 
+    /// Returns whether a fault delays the operations now.
+    pub fn is_slow(&self) -> bool {
+        self.extra_ns.get().1 > 0 || self.slow_reads.get().0 > 0 || self.exec.now_ns() < self.hung_until_ns.get()
+    }
+
     /// Blocks operations that start from now on until the virtual time `until_ns`. Passing 0 ends the hang for new
     /// operations only.
     pub fn hang_until(&self, until_ns: u64) {

@@ -45,6 +45,12 @@ pub struct Node {
     pub latency: Rc<DiskLatency>,
     /// Whether the process may start. Spare and destroyed machines are disabled.
     pub enabled: Cell<bool>,
+    /// Whether a fault has taken the free space of the disk.
+    pub is_filled: Cell<bool>,
+    /// The virtual time until which a store may be failed because of an injected disk error.
+    pub may_fail_until_ns: Cell<u64>,
+    /// Whether the process is paused.
+    pub(super) is_paused: Cell<bool>,
     /// The IP address and port on which the process listens.
     pub(super) listen: Cell<SocketAddr>,
     /// A name of the machine that never changes.
@@ -96,6 +102,9 @@ impl Node {
             clock: Rc::new(clock),
             latency,
             enabled: Cell::new(n < plan.nodes),
+            is_filled: Cell::new(false),
+            may_fail_until_ns: Cell::new(0),
+            is_paused: Cell::new(false),
             listen: Cell::new(listen),
             seed: address(&format!("seed{}", n + 1)),
             profile: RefCell::new(profile),

@@ -7,7 +7,7 @@ use ringkv_wire::msg::admin::Command;
 
 pub fn start(setup: Setup) -> Harness {
     let harness = setup.start();
-    harness.cluster.disk_errors_expected.set(true);
+    harness.cluster.expect_disk_errors();
     harness
 }
 

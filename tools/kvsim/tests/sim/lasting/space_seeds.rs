@@ -10,7 +10,7 @@ use ringkv_wire::msg::meta::MetaMessage;
 const SEEDS_MAX: u64 = 40;
 
 fn options() -> Options {
-    Options { nodes: Some(6), stores: Some(1), ..Options::only([Feature::SmallDisks]) }
+    Options { nodes: Some(6), stores: Some(1), ..Options::only([Feature::Placement]) }
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn seeds_that_have_found_bugs_pass() {
         (1_179_734_703_071, "one large append fills the disk of a follower"),
     ];
     for (seed, finding) in findings {
-        let outcome = run(seed, &Options::only([Feature::SmallDisks]));
+        let outcome = run(seed, &Options::only([Feature::Placement]));
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}, formerly: {finding}");
     }
 }

@@ -10,7 +10,7 @@ use ringkv_wire::msg::admin::Command;
 fn crash_during(harness: &Harness, n: usize, writes: u64, action: impl FnOnce()) -> bool {
     let cluster = &harness.cluster;
     let disk = harness.cluster.nodes[n].disk();
-    cluster.disk_errors_expected.set(true);
+    cluster.expect_disk_errors();
     disk.crash_after_writes(writes);
     action();
     harness.settle_unless(|| disk.is_down());

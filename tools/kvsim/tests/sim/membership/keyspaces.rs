@@ -65,7 +65,7 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
 #[test]
 fn store_takes_purged_tables_only_once_its_map_has_the_drop() {
     let harness = Setup::default().start();
-    harness.cluster.disk_errors_expected.set(true);
+    harness.cluster.expect_disk_errors();
     let name = "other".into();
     let routing = Routing::Whole;
     let late = harness.follower();
@@ -100,7 +100,7 @@ fn store_takes_purged_tables_only_once_its_map_has_the_drop() {
 #[test]
 fn each_deleted_replica_frees_its_memory_although_the_manifest_has_no_space() {
     let harness = Setup { shards: 4, ..Setup::default() }.start();
-    harness.cluster.disk_errors_expected.set(true);
+    harness.cluster.expect_disk_errors();
     harness.join();
     harness.settle();
     harness.write_all();

@@ -136,7 +136,7 @@ impl Transfer {
         let follower = self.follower;
         self.start_slowly(follower);
         harness.wait_until("the installation begins", || !self.has_digest());
-        harness.cluster.disk_errors_expected.set(true);
+        harness.cluster.expect_disk_errors();
         harness.disk(follower).inject(Injection { path: "/log/".into(), skip: 0, fault: Fault::TornWrite });
         assert!(harness.put(&self.key(FILLER), 10));
         assert!(harness.run_until(CALL_MS, || harness.has_failed(follower)));

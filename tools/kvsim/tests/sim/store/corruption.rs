@@ -144,7 +144,7 @@ fn single_node_reads_a_corrupt_session_table_from_its_copy() {
 fn repair_survives_a_crash_at_every_write() {
     let harness = Setup::static_map().start();
     harness.fill_tables(2);
-    harness.cluster.disk_errors_expected.set(true);
+    harness.cluster.expect_disk_errors();
     let victim = harness.follower();
     let mut stopped = 0;
     for step in 0..16 {

@@ -1,0 +1,82 @@
+//! Small disks beside all other features. They fill during the random faults, and keep their sizes in the progress
+//! phase. The promise counts a node as faulty while its disk lacks space.
+
+use super::data::{CALL_TIMEOUT_MS, VALUE_BYTES};
+use super::script::{draw_disks, small_limits};
+use super::{MS, RESIZE_INTERVAL_NS, Simulation, resize_disks, used_bytes};
+use crate::plan::{Feature, Plan};
+use crate::workload::Caller;
+use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::world::cluster::Cluster;
+use crate::world::executor::TaskGroup;
+use crate::world::rng::{SimRng, Stream};
+use ringkv_shard::config::StoreLimits;
+use ringkv_wire::limits::VALUE_BYTES_MAX;
+use std::rc::Rc;
+
+impl Plan {
+    /// Draws the sizes of the disks, and lowers the limits of the stores to match.
+    pub(crate) fn choose_small_disks(&mut self) {
+        let StoreLimits { memtable_bytes, table_bytes, segment_bytes, wal_retention_bytes, compression, .. } =
+            small_limits();
+        let limits = &mut self.limits;
+        limits.memtable_bytes = limits.memtable_bytes.min(memtable_bytes);
+        limits.table_bytes = limits.table_bytes.min(table_bytes);
+        limits.wal_retention_bytes = limits.wal_retention_bytes.min(wal_retention_bytes);
+        limits.segment_bytes = segment_bytes;
+        limits.compression = compression;
+        let stores = self.stores as u64 + if self.has(Feature::AddedStores) { 3 } else { 0 };
+        // The reserve of a real node holds the largest value in the WAL and in a table.
+        let value_bytes = if self.workload.large_values { 2 * VALUE_BYTES_MAX as u64 } else { 0 };
+        let reserve_bytes = stores * small_limits().working_disk_bytes() + value_bytes;
+        self.limits.disk_reserve_bytes = Some(reserve_bytes);
+        let rng = SimRng::new(self.seed, Stream::Plan, 31);
+        self.disk_bytes = draw_disks(&rng, self.nodes + self.spares, reserve_bytes);
+    }
+}
+
+impl Simulation {
+    /// Limits the disks until the returned group is killed, if the run has small ones.
+    pub(in crate::sim) fn start_small_disks(&self) -> TaskGroup {
+        let cluster = self.cluster.clone();
+        let exec = &self.cluster.exec;
+        let group = exec.new_group();
+        if cluster.plan.has(Feature::SmallDisks) {
+            let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+            exec.spawn(caller.group(), grow_and_delete(cluster.clone(), caller));
+            exec.spawn(group, async move {
+                loop {
+                    resize_disks(&cluster, &cluster.plan.disk_bytes);
+                    cluster.exec.sleep(RESIZE_INTERVAL_NS).await;
+                }
+            });
+        }
+        group
+    }
+}
+
+/// Grows a hash tag to about the size of the smallest disk. Half of the runs then delete it.
+async fn grow_and_delete(cluster: Rc<Cluster>, caller: Caller) {
+    let plan = &cluster.plan;
+    let rng = SimRng::new(plan.seed, Stream::Plan, 32);
+    let smallest_bytes = plan.disk_bytes.iter().copied().min().unwrap_or(0);
+    let values = smallest_bytes.min(6 << 20) * rng.between(40, 120) / 100 / VALUE_BYTES;
+    let tag = rng.below(1_000);
+    let keys = (0..values).map(|n| format!("fill{{{tag}}}{n}"));
+    let is_in_time = |_: &String| cluster.exec.now_ns() < plan.load_ns;
+    for key in keys.clone().take_while(is_in_time) {
+        caller.put(&key, VALUE_BYTES as usize, CALL_TIMEOUT_MS).await;
+        cluster.exec.sleep(rng.below(plan.load_ns / values + MS)).await;
+    }
+    if rng.ratio(1, 2) {
+        for key in keys.take_while(is_in_time) {
+            caller.delete(&key, CALL_TIMEOUT_MS).await;
+        }
+    }
+}
+
+/// Returns whether the disk of machine `n` is below the low watermark, at which twice the reserve is free.
+pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
+    let free_bytes_min = 2 * cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
+    cluster.plan.disk_bytes.get(n).is_none_or(|&bytes| used_bytes(&cluster.nodes[n]) + free_bytes_min <= bytes)
+}
