@@ -10,6 +10,8 @@ use bytes::Bytes;
 
 /// The lease of a hold on a small cluster, ms.
 pub const HOLD_MS: u64 = 1_000;
+/// In the long run, holds pause a shard for at most the time divided by this.
+pub const HOLD_SHARE_DIVISOR: u64 = 10;
 /// The lease of a pin that has not been renewed yet, ms.
 pub const FIRST_LEASE_MS: u32 = 10_000;
 /// The longest lease of a pin, ms.

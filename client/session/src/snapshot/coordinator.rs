@@ -5,7 +5,8 @@ use crate::scan::malformed_reply;
 use crate::{Call, Command, Completion, Error, ReadLevel};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::pin::{
-    FIRST_LEASE_MS, HOLD_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal, fan_out_ms,
+    FIRST_LEASE_MS, HOLD_MS, HOLD_SHARE_DIVISOR, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal,
+    fan_out_ms,
 };
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use ringkv_wire::splitmix::SplitMix64;
@@ -47,6 +48,8 @@ pub struct Coordinator {
     /// The keyspace that the requests to each pool name.
     keyspaces: BTreeMap<u8, KeyspaceId>,
     holds: u32,
+    /// The rest of the caller's timeout when the last holds were asked for, ms.
+    left_at_hold_ms: u64,
     delay_ms: usize,
     /// The factor of the timeouts of all steps. It doubles with each round that has timed out.
     backoff: u64,
@@ -66,6 +69,7 @@ impl Coordinator {
             rng,
             keyspaces,
             holds: 0,
+            left_at_hold_ms: 0,
             delay_ms: DELAY_MS_MIN,
             backoff: 1,
             has_refreshed: false,
@@ -176,7 +180,10 @@ impl Coordinator {
                 calls.push(Call { level: Some(ReadLevel::ReadIndex), timeout_ms, ..Call::new(Command::Query(query)) });
             }
         }
-        self.holds += u32::from(step == PinStep::Hold);
+        if step == PinStep::Hold {
+            self.holds += 1;
+            self.left_at_hold_ms = left_ms;
+        }
         self.state = State::Asking(handle, step);
         calls
     }
@@ -224,7 +231,12 @@ impl Coordinator {
         let delay_ms = left_ms.min((self.delay_ms / 2 + self.rng.below(self.delay_ms / 2)) as u64);
         self.failure = Some(failure);
         self.delay_ms = DELAY_MS_MAX.min(2 * self.delay_ms);
-        calls.extend([Command::Sleep, Command::RefreshMap { min_epoch: 0 }].map(|command| timed(command, delay_ms)));
+        // Holds that keep ending too early lack credit. An earlier round would use up what has been refilled.
+        let lacks_credit = step == PinStep::Resume && self.holds > 1;
+        let refill_ms =
+            if lacks_credit { HOLD_SHARE_DIVISOR * self.left_at_hold_ms.saturating_sub(left_ms) } else { 0 };
+        calls.push(Call { timeout_ms: Some(left_ms.min(delay_ms + refill_ms)), ..Call::new(Command::Sleep) });
+        calls.push(timed(Command::RefreshMap { min_epoch: 0 }, delay_ms));
         calls
     }
 }

@@ -234,8 +234,8 @@ fn client_that_dies_during_a_hold_blocks_writes_for_one_lease() {
     let reader = harness.snapshot_reader();
     let retry = async move { _ = reader.take(PinLevel::Snapshot, async |_| ()).await };
     cluster.exec.spawn(cluster.exec.new_group(), retry);
-    harness.sleep(4_000);
-    assert_eq!(harness.counter("holds"), 1, "a gap follows the hold");
+    harness.sleep(500);
+    assert_eq!(harness.counter("holds"), 2, "one dead client must not delay the next snapshot");
     harness.sleep(2 * u64::from(FIRST_LEASE_MS));
     assert_eq!(harness.pin_use(), [PinUse::default(); 3]);
     harness.verify();
@@ -274,7 +274,7 @@ fn hold_of_a_lost_client_ends_soon_although_all_disks_have_stalled() {
 }
 
 #[test]
-fn clients_that_renew_and_retake_holds_for_ever_leave_half_of_the_time_to_writes() {
+fn clients_that_renew_and_retake_holds_for_ever_pause_writes_for_a_tenth_of_the_time() {
     let harness = setup(1).start();
     harness.keep_writing();
     let never_resume = async |call: &Call| {
@@ -288,9 +288,10 @@ fn clients_that_renew_and_retake_holds_for_ever_leave_half_of_the_time_to_writes
         harness.sleep(100);
         harness.has_hold()
     }));
-    let holds = Vec::from_iter(is_held.split(|&it| !it).map(<[bool]>::len).filter(|&steps| steps > 0));
-    assert!(holds.len() >= 3 && holds[..3].iter().all(|steps| (35..=41).contains(steps)), "{holds:?}");
-    assert!(holds.iter().sum::<usize>() <= is_held.len() / 2, "{holds:?}");
+    // The first hold uses up the initial credit.
+    let (first, later) = is_held.split_at(60);
+    let [first, later] = [first, later].map(|steps| steps.iter().filter(|&&it| it).count());
+    assert!((35..=45).contains(&first) && (5..=25).contains(&later), "{first} of 60, and then {later} of 200");
     harness.check_history();
 }
 
@@ -319,7 +320,7 @@ fn write_between_the_cuts(setup: Setup) {
 fn slow_clients_need_one_round_and_do_not_keep_out_each_other() {
     let harness = setup(1).start();
     harness.keep_writing();
-    for (renews, delay_ms) in [(true, 2_500), (false, 400), (true, 2_500)] {
+    for (renews, delay_ms) in [(true, 2_500), (false, 400), (true, 900)] {
         let exec = harness.cluster.exec.clone();
         let delay = async move |call: &Call| {
             if is_step(call, SHARD, PinStep::Resume) {
@@ -377,13 +378,27 @@ fn shard_pin_takes_only_tables_while_snapshots_fill_the_memory() {
         harness.pin(PinLevel::Snapshot);
         harness.replace_tables();
     }
-    assert_eq!(harness.pin_failure(PinLevel::Snapshot).cause, Error::PinRefused(Refusal::NoMemory));
     let memory_bytes = || harness.pin_use().iter().map(|it| it.memory_bytes).sum::<u64>();
     let before = memory_bytes();
     harness.write_all();
     let handle = harness.pin(PinLevel::Shard);
     harness.replace_tables();
     assert_eq!((harness.pinned_rows(&handle), memory_bytes()), (Ok(KEYS), before));
+    harness.check_history();
+}
+
+#[test]
+fn snapshots_that_fill_the_memory_neither_keep_out_a_new_one_nor_give_way_to_it() {
+    let harness = setup(1).start();
+    let handles = [(); 6].map(|()| {
+        harness.fill(1_200);
+        let handle = harness.pin(PinLevel::Snapshot);
+        assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
+        harness.replace_tables();
+        handle
+    });
+    assert!(harness.counter("pins_evicted") > 0);
+    assert!(handles[..2].iter().all(|handle| harness.pinned_rows(handle) == Ok(KEYS)));
     harness.check_history();
 }
 

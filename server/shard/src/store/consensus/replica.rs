@@ -6,7 +6,7 @@ use crate::digest::DigestMeta;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::{corruption_error, session_records};
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight, Sweeps};
-use crate::store::consensus::requests::hold::LastHold;
+use crate::store::consensus::requests::hold::HoldBudget;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
 use crate::store::consensus::requests::write::{AcceptedWrite, OpenEntry};
@@ -124,7 +124,9 @@ pub(super) struct LeaderTimers {
     pub(super) has_reported_lead: bool,
     /// Earliest time of the next `Watch` proposal, boot ns.
     pub(super) next_watch_proposal_ns: u64,
-    pub(super) last_hold: LastHold,
+    pub(super) hold_budget: HoldBudget,
+    /// The earliest time at which the leader hands over again because it cannot reach a learner.
+    pub(super) next_rotation_ns: u64,
 }
 
 /// A copy of a replica's state, for status reports.

@@ -11,6 +11,7 @@ use ringkv_storage::tree::TreeView;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::pin::{ALL_SHARDS, FIRST_LEASE_MS, PinId, PinPoint, Refusal};
 use ringkv_wire::store_status::PinUse;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -30,8 +31,9 @@ pub(in crate::store) struct Pin {
     /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
     pub(in crate::store) was_last: bool,
     tenant: Tenant,
-    /// Whether other pins had used up the memory before this one. It is then dropped first, so it cannot displace them.
-    is_beyond_limit: bool,
+    /// 0 unless other pins had used up the memory before this one. It is then dropped first, so it cannot displace them.
+    /// The more pins of the shard its tenant had, the higher the rank, and the sooner it is dropped.
+    eviction_rank: usize,
     /// The start of the lease, boot ns.
     renewed_ns: u64,
     lease_ms: u32,
@@ -54,7 +56,7 @@ impl Pin {
             cut_term,
             was_last: false,
             tenant,
-            is_beyond_limit: false,
+            eviction_rank: 0,
             renewed_ns: now.boot_ns,
             lease_ms: FIRST_LEASE_MS,
         }
@@ -87,7 +89,10 @@ impl Pins {
 
     /// Adds a pin, after [`Pins::make_room`].
     pub(in crate::store) fn insert(&mut self, env: &Env, mut pin: Pin, counters: &mut StoreCounters) {
-        pin.is_beyond_limit = is_memory_used_up(env);
+        if is_memory_used_up(env) {
+            pin.eviction_rank =
+                1 + self.0.range(of_shard(pin.replica.shard)).filter(|(_, it)| it.tenant == pin.tenant).count();
+        }
         counters.pins_taken += 1;
         self.0.insert((pin.replica.shard, pin.at.id), pin);
     }
@@ -97,10 +102,10 @@ impl Pins {
         self.0.extract_if(.., |_, pin| is_due(pin)).count() as u64
     }
 
-    /// Drops a pin that `may_go`: one beyond the limit, or else the longest unrenewed. Returns whether it has.
+    /// Drops a pin that `may_go`: of the highest rank, and then the longest unrenewed. Returns whether it has.
     fn evict(&mut self, counters: &mut StoreCounters, may_go: impl Fn(&Pin) -> bool) -> bool {
         let candidates = self.0.iter().filter(|(_, pin)| may_go(pin));
-        let first = candidates.min_by_key(|(_, pin)| (!pin.is_beyond_limit, pin.renewed_ns));
+        let first = candidates.min_by_key(|(_, pin)| (Reverse(pin.eviction_rank), pin.renewed_ns));
         let Some((&key, _)) = first else { return false };
         counters.pins_evicted += 1;
         self.0.remove(&key).is_some()
@@ -123,10 +128,8 @@ impl Pins {
         }
         while is_memory_used_up(env) {
             if !self.evict(counters, |pin| is_abandoned(pin) && pin.view.keeps_memtables()) {
-                // One tenant must not keep out the cuts of the others. Any other pin can wait for a flush instead.
-                let keeps_memory = |pin: &Pin| pin.tenant == tenant && pin.view.keeps_memtables();
-                let may_exceed = is_cut && !self.0.values().any(keeps_memory);
-                return if may_exceed { Ok(()) } else { Err(Refusal::NoMemory) };
+                // Open snapshots must not keep out a new one. Any other pin can wait for a flush instead.
+                return if is_cut { Ok(()) } else { Err(Refusal::NoMemory) };
             }
         }
         Ok(())
@@ -155,7 +158,7 @@ impl Pins {
         let now_ns = env.timing.iteration_start().boot_ns;
         counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + u64::from(pin.lease_ms) * 1_000_000);
         if !is_memory_used_up(env) {
-            self.0.values_mut().for_each(|pin| pin.is_beyond_limit = false);
+            self.0.values_mut().for_each(|pin| pin.eviction_rank = 0);
         }
         let before = self.len();
         counters.pins_evicted += self.remove_if(|pin| lacks_space && !pin.view.kept_tables().is_empty());

@@ -342,10 +342,10 @@ fn token_that_takes_one_hold_after_another_leaves_the_next_to_a_backup() {
     tenants.run(async {
         let mut hog = tenants.connect(tenants.hog).await;
         let mut backup = tenants.connect(backup).await;
-        // The hog asks whenever the gap has ended, so only the end of its share explains a refusal.
+        // While the backup finds the shard free, only the end of the hog's credit explains a refusal.
         loop {
             while tenants.pin(&mut backup, 0, PinStep::Probe).await != Ok(PinReply::Done) {}
-            if tenants.cut(&mut hog, 0).await == Ok(PinReply::Refused(Refusal::HeldRecently)) {
+            if tenants.pin(&mut hog, unique_id(), PinStep::Hold).await == Ok(PinReply::Refused(Refusal::HeldRecently)) {
                 break;
             }
         }
@@ -366,16 +366,14 @@ fn memtables_that_one_token_has_pinned_leave_room_for_a_backup() {
                 Ok(reply) => return reply,
             }
         };
-        let refusal = loop {
+        // The hog pins several times the memory of the memtables.
+        for _ in 0..8 {
             for _ in 0..16 {
                 hog.send(Kind::Write, &tenants.puts("orders", "key", 1, 512 << 10)).await;
                 hog.receive().await;
             }
-            if let PinReply::Refused(refusal) = settled_cut(&mut hog).await {
-                break refusal;
-            }
-        };
-        assert_eq!(refusal, Refusal::NoMemory);
+            settled_cut(&mut hog).await;
+        }
         let reply = settled_cut(&mut backup).await;
         assert!(matches!(reply, PinReply::Pinned { .. }), "{reply:?}");
     });

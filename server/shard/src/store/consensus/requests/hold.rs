@@ -2,6 +2,7 @@
 //!
 //! A hold only makes a snapshot likely to succeed. Its correctness rests on the check that the log has not grown.
 //! It is a short lease that its client renews, so a slow cluster gets a long hold, and a dead client a short one.
+//! A token bucket for each tenant limits the share of the time for which holds pause a shard.
 
 use crate::host::ConnId;
 use crate::store::consensus::requests::write::Passed;
@@ -10,32 +11,27 @@ use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
-use ringkv_core::commit_time::{CommitTime, Timeout};
+use ringkv_core::commit_time::Timeout;
 use ringkv_core::share::Tenant;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::limits::FRAME_BYTES_MAX;
 use ringkv_wire::msg::client::WriteRequest;
-use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_MS, PinId, hold_ms};
+use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_SHARE_DIVISOR, PinId, fan_out_ms, hold_ms};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// The time for which a client may renew a hold. Meanwhile the slowest shard must finish its transactions, and commit
-/// its cut.
-const RENEWABLE: Timeout = Timeout { min_ms: 3_000, commits: 16 };
-/// After a hold, a leader refuses the next for this multiple of its length. Short holds thus take 10% of the time.
-const GAP_FACTOR: u64 = 9;
-/// The limit on that gap on a fast cluster, ms. A client must get the next snapshot well within its timeout.
-const GAP_MS_MAX: u64 = 4_500;
-/// A tenant counts as waiting for this long after a request, ns. A client asks again within about 1 s.
-const WAITING_NS: u64 = 2_000_000_000;
-/// A tenant that has used its share gets holds only in a window at the start of each period of the wall clock, ms. All
-/// shards are thus free together after the gap, and a tenant that only asks cannot block it for good.
-const SHARE_WINDOW_MS: u64 = 2_000;
-const SHARE_PERIOD_MS: u64 = SHARE_WINDOW_MS + RENEWABLE.min_ms + HOLD_MS + GAP_MS_MAX + WAITING_NS / 1_000_000;
+/// The credit of a tenant that has had no hold lately, beside one lease. Within it, the slowest shard must finish its
+/// transactions, and commit its cut.
+const CREDIT_MAX: Timeout = Timeout { min_ms: 3_000, commits: 16 };
+/// The credit that a hold needs to start, beside the time to reach all shards.
+const CREDIT_MIN: Timeout = Timeout { min_ms: 250, commits: 8 };
 
-/// Returns the end of a lease that starts `now`, boot ns.
-fn lease_end_ns(now: Now, env: &Env) -> u64 {
-    now.boot_ns + hold_ms(env.map.shards.len()) * 1_000_000
+fn lease_ns(env: &Env) -> u64 {
+    hold_ms(env.map.shards.len()) * 1_000_000
+}
+
+fn credit_ns_max(env: &Env) -> u64 {
+    CREDIT_MAX.ns(env.commit_time) + lease_ns(env)
 }
 
 struct Hold {
@@ -45,49 +41,51 @@ struct Hold {
     /// Times in boot ns. The end is 0 once the client has asked for it.
     start_ns: u64,
     end_ns: u64,
+    /// The credit that the tenant had used before this hold.
+    used_ns: u64,
     /// The requests that have passed all checks, in their order of arrival.
     writes: Vec<(ReplyTo, WriteRequest)>,
 }
 
-/// A shard's last hold, which decides when the next may start.
-#[derive(Default)]
-pub(in crate::store::consensus) struct LastHold {
-    tenant: Tenant,
-    /// The number of the tenant's holds in a row. Without a limit, it could take each next hold as the gap ends.
-    holds: u64,
-    /// The time until which another tenant counts as waiting, boot ns.
-    awaited_until_ns: u64,
-    /// The time of the end, boot ns.
-    end_ns: u64,
-    length_ns: u64,
+impl Hold {
+    /// Restarts the lease, as far as the credit reaches.
+    fn renew(&mut self, now: Now, env: &Env) {
+        let credit_ns = credit_ns_max(env).saturating_sub(self.used_ns);
+        self.end_ns = (now.boot_ns + lease_ns(env)).min(self.start_ns + credit_ns);
+    }
 }
 
-impl LastHold {
-    pub(super) fn on_request(&mut self, now: Now, tenant: Tenant) {
-        if tenant != self.tenant {
-            self.awaited_until_ns = now.boot_ns + WAITING_NS;
-        }
+/// The time for which the tenants have lately paused one shard.
+#[derive(Default)]
+pub(in crate::store::consensus) struct HoldBudget {
+    used_ns: BTreeMap<Tenant, u64>,
+    refilled_ns: u64,
+}
+
+impl HoldBudget {
+    /// Returns the credit that `tenant` has used and not yet regained.
+    pub(super) fn used_ns(&mut self, now: Now, tenant: Tenant, env: &Env) -> u64 {
+        let elapsed_ns = now.boot_ns.saturating_sub(std::mem::replace(&mut self.refilled_ns, now.boot_ns));
+        // The tenants share the refill, so more tokens do not pause the writes for longer.
+        let refill_ns = elapsed_ns / HOLD_SHARE_DIVISOR / self.used_ns.len().max(1) as u64;
+        self.used_ns.retain(|_, used_ns| {
+            // A stall that has passed must not delay the next snapshot for long.
+            *used_ns = credit_ns_max(env).min(*used_ns).saturating_sub(refill_ns);
+            *used_ns > 0
+        });
+        self.used_ns.get(&tenant).copied().unwrap_or(0)
     }
 
-    /// Records the end of a hold of `tenant` that has paused writes or transactions since `start_ns`.
-    pub(in crate::store::consensus) fn on_end(&mut self, now: Now, tenant: Tenant, start_ns: u64) {
-        if tenant != self.tenant {
-            *self = LastHold { tenant, ..LastHold::default() };
-        }
-        self.holds += 1;
-        self.end_ns = now.boot_ns;
-        self.length_ns = now.boot_ns.saturating_sub(start_ns);
+    /// Charges `tenant` for a pause of the writes or the transactions since `start_ns`.
+    pub(in crate::store::consensus) fn charge(&mut self, now: Now, tenant: Tenant, start_ns: u64, env: &Env) {
+        let used_ns = self.used_ns(now, tenant, env) + now.boot_ns.saturating_sub(start_ns);
+        self.used_ns.insert(tenant, used_ns);
     }
 
-    /// Returns whether the gap has ended for `tenant`.
-    pub(super) fn allows_next(&self, now: Now, tenant: Tenant, commit_time: CommitTime) -> bool {
-        // On a slow cluster, writes get half of the time. A stall that has passed lengthens no gap.
-        let slow_gap_ns = self.length_ns.min(RENEWABLE.ns(commit_time));
-        let gap_ns = (GAP_FACTOR * self.length_ns).min(GAP_MS_MAX * 1_000_000).max(slow_gap_ns);
-        // One hold does not use up a share. Two tenants that have each got some shards would wait for each other.
-        let is_share_used_up = tenant == self.tenant && self.holds > 1 && now.boot_ns < self.awaited_until_ns;
-        let is_in_window = now.wall_ms % SHARE_PERIOD_MS < SHARE_WINDOW_MS;
-        now.boot_ns >= self.end_ns + gap_ns && (!is_share_used_up || is_in_window)
+    /// Returns whether `tenant` has enough credit for another hold.
+    pub(super) fn allows(&mut self, now: Now, tenant: Tenant, env: &Env) -> bool {
+        let needed_ns = CREDIT_MIN.ns(env.commit_time) + fan_out_ms(env.map.shards.len()) * 1_000_000;
+        self.used_ns(now, tenant, env) + needed_ns <= credit_ns_max(env)
     }
 }
 
@@ -116,15 +114,17 @@ impl Holds {
     }
 
     /// Pauses a shard that has no hold, and has refused transactions since the arrival of `request`.
-    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo, env: &Env) {
-        let hold = Hold {
+    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo, used_ns: u64, env: &Env) {
+        let mut hold = Hold {
             id,
             tenant: request.tenant,
             conn: request.conn,
             start_ns: request.received_ns,
-            end_ns: lease_end_ns(now, env),
+            end_ns: 0,
+            used_ns,
             writes: Vec::new(),
         };
+        hold.renew(now, env);
         self.by_shard.insert(shard, hold);
     }
 
@@ -135,13 +135,9 @@ impl Holds {
         holds.filter(move |hold| hold.id == id && hold.end_ns > 0)
     }
 
-    /// Restarts the lease of the hold `id` of `shard`, or of [`ALL_SHARDS`], unless the hold is too old.
+    /// Restarts the lease of the hold `id` of `shard`, or of [`ALL_SHARDS`].
     pub(super) fn renew(&mut self, now: Now, shard: ShardId, id: PinId, env: &Env) {
-        for hold in self.named(shard, id) {
-            if now.boot_ns < hold.start_ns + RENEWABLE.ns(env.commit_time) {
-                hold.end_ns = lease_end_ns(now, env);
-            }
-        }
+        self.named(shard, id).for_each(|hold| hold.renew(now, env));
     }
 
     /// Makes the hold `id` of `shard`, or of [`ALL_SHARDS`], due to end.
@@ -186,7 +182,7 @@ impl WriteHandler<'_> {
         for (shard, hold) in Vec::from_iter(due) {
             self.counters.holds_expired += u64::from(hold.end_ns > 0);
             if let Some(slot) = self.shards.slot(shard) {
-                self.shards[slot].replica.leader_timers.last_hold.on_end(now, hold.tenant, hold.start_ns);
+                self.shards[slot].replica.leader_timers.hold_budget.charge(now, hold.tenant, hold.start_ns, self.env);
             }
             for (reply_to, request) in hold.writes {
                 self.consensus.holds.bytes -= memory_bytes(&request);

@@ -194,9 +194,9 @@ impl TransactionHandler<'_> {
                     self.queries().start_hold(now, slot, read, id);
                 }
                 Waiting::Hold { read, .. } => {
-                    // The failed drain has paused transactions as a hold does, so the same gap follows it.
-                    let last_hold = &mut self.shards[slot].replica.leader_timers.last_hold;
-                    last_hold.on_end(now, read.reply_to.tenant, read.reply_to.received_ns);
+                    // The failed drain has paused transactions as a hold does, so it uses credit too.
+                    let budget = &mut self.shards[slot].replica.leader_timers.hold_budget;
+                    budget.charge(now, read.reply_to.tenant, read.reply_to.received_ns, self.env);
                     self.queries().answer_step(Some(slot), read.reply_to, Ok(PinReply::Refused(Refusal::Locked)));
                 }
                 Waiting::Pin { reply_to, query } if is_ready => self.queries().serve_pin_request(slot, reply_to, query),

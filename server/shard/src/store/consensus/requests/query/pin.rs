@@ -94,7 +94,9 @@ impl QueryHandler<'_> {
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
-            self.consensus.holds.start(now, shard, id, read.reply_to, self.env);
+            let budget = &mut self.shards[slot].replica.leader_timers.hold_budget;
+            let used_ns = budget.used_ns(now, read.reply_to.tenant, self.env);
+            self.consensus.holds.start(now, shard, id, read.reply_to, used_ns, self.env);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;
@@ -134,16 +136,15 @@ impl QueryHandler<'_> {
     /// Checks whether the leader would accept a hold.
     fn probe(&mut self, now: Now, slot: Slot, request: ReplyTo) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
-        self.shards[slot].replica.leader_timers.last_hold.on_request(now, request.tenant);
+        let has_credit = self.shards[slot].replica.leader_timers.hold_budget.allows(now, request.tenant, self.env);
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
         if !replica.raft.is_log_time_current(now) {
             return Err(Status::Busy);
         }
-        let has_gap_ended = replica.leader_timers.last_hold.allows_next(now, request.tenant, self.env.commit_time);
         let refusal = if self.wal.lacks_space(self.env) || replica.group.view.lacks_space {
             Some(Refusal::NoSpace)
-        } else if self.consensus.holds.id_of(shard).is_some() || !has_gap_ended {
+        } else if self.consensus.holds.id_of(shard).is_some() || !has_credit {
             Some(Refusal::HeldRecently)
         } else if self.consensus.transactions.oldest_lock(now.boot_ns, shard).is_some_and(|lock| lock.is_stuck) {
             Some(Refusal::Locked)
