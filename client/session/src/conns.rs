@@ -56,6 +56,8 @@ pub(crate) struct Conn {
     pub queries: usize,
     /// Whether a liveness probe is in flight.
     pub has_probe: bool,
+    /// The time until which the store counts as responsive, because it has answered a probe or coordinated a request.
+    pub confirmed_until_ns: u64,
     pub bytes: usize,
     /// The time at which bytes last arrived.
     pub last_received_ns: u64,
@@ -177,6 +179,13 @@ impl Conns {
         Conns { connect_timeout_ns: attempt_timeout_ns, attempt_timeout_ns, ..Conns::default() }
     }
 
+    /// Returns the time of the handshake that has just ended. It outlasts its timeout only if the client did not run,
+    /// which says nothing about the network. The previous measurement then applies.
+    pub fn handshake_ns(&self, key: ConnKey, now_ns: u64) -> u64 {
+        let elapsed_ns = self.connecting.get(&key).map(|&dialed_ns| now_ns.saturating_sub(dialed_ns));
+        elapsed_ns.filter(|&ns| ns <= self.connect_timeout_ns).unwrap_or(self.expected_connect_ns / 2)
+    }
+
     /// Gives later connects twice the time of one that has taken `elapsed_ns`, so that a slow network is only slow.
     pub fn measure_connect(&mut self, elapsed_ns: u64) {
         let least_ns = self.attempt_timeout_ns;
@@ -216,6 +225,7 @@ impl Conns {
             requests: 0,
             queries: 0,
             has_probe: false,
+            confirmed_until_ns: 0,
             bytes: 0,
             last_received_ns: 0,
             progress_ns: None,
@@ -332,11 +342,13 @@ impl Conns {
         !open && (reach.failures > 0 || is_overdue)
     }
 
-    /// Returns a random open connection, chosen by `random`.
-    pub fn any_open(&self, random: u64) -> Option<ConnKey> {
+    /// Returns a random open connection that `is_allowed`, chosen by `random`.
+    pub fn any_open(&self, random: u64, is_allowed: impl Fn(&Conn) -> bool) -> Option<ConnKey> {
         let first = ConnKey(if self.table.len() > CHOICES_MAX { (random >> 16) % self.last_key } else { 0 });
         let rotated = self.table.range(first..).chain(self.table.range(..first));
-        let open = Vec::from_iter(rotated.filter(|(_, conn)| conn.open).map(|(&key, _)| key).take(CHOICES_MAX));
+        let open = Vec::from_iter(
+            rotated.filter(|(_, conn)| conn.open && is_allowed(conn)).map(|(&key, _)| key).take(CHOICES_MAX),
+        );
         open.get((random % open.len().max(1) as u64) as usize).copied()
     }
 

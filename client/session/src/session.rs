@@ -54,13 +54,13 @@ use queries::Queries;
 use requests::{ReplyMeta, RequestKind, Requests};
 use retry::RetryBudget;
 use ringkv_wire::address::Address;
-use ringkv_wire::codec::WireError;
+use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::entry::OpKind;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::{ReadLevel, decode_read_reply};
+use ringkv_wire::msg::client::{ReadLevel, StatusHeader, decode_read_reply};
 use ringkv_wire::msg::query::QueryReply;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::splitmix::SplitMix64;
@@ -493,8 +493,9 @@ impl Session {
                 self.eventual_replies().on_reply(now, message)?
             }
             (RequestKind::Probe, Kind::MapReply | Kind::Refused) => {
+                let (header, _) = StatusHeader::decode(&mut Reader::new(message.body))?;
                 if let Some(probe) = self.requests.finish(&mut self.conns, message.id) {
-                    self.eventual.on_probe_end(&mut self.conns, now, &probe, None);
+                    self.eventual.on_probe_end(&mut self.conns, now, &probe, Ok(header));
                 }
             }
             (RequestKind::Map, Kind::MapReply | Kind::Refused) => self.maps().on_map_message(now, key, message)?,

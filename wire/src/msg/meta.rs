@@ -102,6 +102,9 @@ pub struct StoreReport {
     /// Whether the store is slow, unable or low on space, or its links to most peers have stalled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unfit: bool,
+    /// The peers whose links have been stalled for the replacement delay.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_peers: Vec<StoreId>,
     /// Whether the meta leader cannot connect to the store. The meta leader sets this when the report arrives.
     #[serde(skip)]
     pub is_unreachable: bool,

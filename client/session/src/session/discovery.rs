@@ -15,7 +15,7 @@ use super::retry::connect_backoff_ns;
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{CallId, Completion};
 use crate::conns::diagnosis::Endpoint;
-use crate::conns::{ConnKey, Conns};
+use crate::conns::{Conn, ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
 use crate::scope::check_right;
 use ringkv_wire::access::Right;
@@ -36,6 +36,8 @@ const CONCURRENT_SEEDS: usize = 3;
 const COMPARED_SEEDS: usize = 16;
 /// The time for which the first map request waits for the other seeds, after one has answered.
 const SEED_WAIT_NS: u64 = 100_000_000;
+/// The time after which the first map is also requested from another seed. It doubles with each request in flight.
+const HEDGE_NS: u64 = 200_000_000;
 /// Minimum interval between two dials that follow a refresh without a newer map.
 const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
 /// Minimum time since the last map request if only a higher epoch in a reply asks for a refresh. A rebalancing cluster
@@ -61,6 +63,7 @@ struct MapCall {
 }
 
 /// The current cluster map and the state of its refresh.
+#[derive(Default)]
 pub(crate) struct MapState {
     pub current: Option<Arc<ClusterMap>>,
     /// The time from which a refresh is wanted, or `u64::MAX`.
@@ -86,21 +89,7 @@ pub(crate) struct MapState {
 
 impl MapState {
     pub fn new(now: Now, random: u64) -> MapState {
-        MapState {
-            current: None,
-            wanted_ns: now.boot_ns,
-            announced: None,
-            incumbents: Vec::new(),
-            requested_ns: 0,
-            requests: 0,
-            answered: 0,
-            in_flight: false,
-            retry_ns: 0,
-            failures: 0,
-            next_probe_ns: 0,
-            dials: random as u32 as usize,
-            waiting_calls: Vec::new(),
-        }
+        MapState { wanted_ns: now.boot_ns, dials: random as u32 as usize, ..MapState::default() }
     }
 
     /// Returns the epoch of the map, or 0 if there is none.
@@ -173,7 +162,7 @@ impl MapState {
             Some(_) if self.dials.is_multiple_of(2) => seed(self.dials / 2),
             Some(map) => {
                 let node = map.nodes.get((self.dials / 2).checked_rem(map.nodes.len())?)?;
-                Some(node.client_address.as_ref().unwrap_or(&node.address).clone())
+                Some(node.address_for_clients().clone())
             }
         }
     }
@@ -258,14 +247,21 @@ impl RefreshHandler<'_> {
         self.map.incumbents.retain(|key| self.conns.table.contains_key(key));
         // Another store may not have the announced map yet.
         let announcer = self.map.announced.map(|(_, conn)| conn).filter(|conn| self.conns.table.contains_key(conn));
-        if let Some(conn) =
-            self.map.incumbents.first().copied().or(announcer).or_else(|| self.conns.any_open(self.rng.next_u64()))
-        {
+        let is_first = self.map.current.is_none();
+        let is_free = |conn: &Conn| !is_first || conn.in_flight.is_empty();
+        let preferred =
+            self.map.incumbents.first().copied().or(announcer).filter(|key| is_free(&self.conns.table[key]));
+        if let Some(conn) = preferred.or_else(|| self.conns.any_open(self.rng.next_u64(), is_free)) {
             let mut body = Vec::new();
             node::encode_map_request(self.map.epoch(), &mut body);
-            self.map.in_flight = true;
             self.map.requested_ns = now.boot_ns;
-            self.map.wanted_ns = u64::MAX;
+            if is_first {
+                // All calls wait for this map, so the next seed is asked too if the reply is late.
+                self.map.wanted_ns = now.boot_ns + (HEDGE_NS << self.requests.table.iter().count().min(4));
+            } else {
+                self.map.in_flight = true;
+                self.map.wanted_ns = u64::MAX;
+            }
             self.map.announced = None;
             self.map.requests += 1;
             self.stats.map_refetches += u64::from(self.map.current.is_some());
@@ -335,6 +331,9 @@ impl MapHandler<'_> {
         if self.map.incumbents.is_empty() {
             self.map.answered = self.map.requests;
         }
+        if self.map.current.is_none() {
+            self.end_hedging();
+        }
         let is_new = newer.is_some();
         if let Some(map) = newer {
             self.install_map(now, Arc::new(map));
@@ -352,6 +351,15 @@ impl MapHandler<'_> {
             self.refresh().dial_seed(now);
         }
         Ok(())
+    }
+
+    /// Gives up the other requests for the first map. Their connections may be stuck.
+    fn end_hedging(&mut self) {
+        self.map.wanted_ns = u64::MAX;
+        for (id, key) in Vec::from_iter(self.requests.table.iter().map(|(id, request)| (id, request.conn))) {
+            self.requests.finish(self.conns, id);
+            self.conns.close(key);
+        }
     }
 
     /// Returns whether `map`, which has arrived on `source`, agrees with the stores on the other connections.

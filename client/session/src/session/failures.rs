@@ -13,6 +13,9 @@ use ringkv_wire::ids::{Now, StoreId};
 
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
 const PROGRESS_NS: u64 = 1_500_000_000;
+/// The least silence that closes a connection with an eventual increment, whose outcome is then unknown. It covers two
+/// retransmissions of TCP.
+const INCREMENT_SILENCE_NS: u64 = 1_000_000_000;
 
 impl FailureHandler<'_> {
     /// Fails the requests whose attempt timeout has passed.
@@ -36,10 +39,21 @@ impl FailureHandler<'_> {
             let store_conns = conn.and_then(|conn| conn.store).into_iter().flat_map(|store| self.conns.open_to(store));
             let received_ns = store_conns.map(|(_, other)| other).chain(conn).map(|conn| conn.last_received_ns).max();
             if received_ns.is_some_and(|received_ns| received_ns <= sent_ns) {
+                let patient_until_ns = sent_ns + INCREMENT_SILENCE_NS;
+                if now.boot_ns < patient_until_ns && self.has_increment(key) {
+                    self.requests.extend_timeout(id, patient_until_ns);
+                    continue;
+                }
                 self.close_conn(now, key, Cause::TimedOut);
             }
             self.fail_request(now, id, Cause::TimedOut);
         }
+    }
+
+    fn has_increment(&self, key: ConnKey) -> bool {
+        let ids = self.conns.table.get(&key).into_iter().flat_map(|conn| &conn.in_flight);
+        let mut requests = ids.filter_map(|&id| self.requests.table.get(id));
+        requests.any(|request| matches!(&request.kind, RequestKind::Eventual(batch) if batch.is_increment()))
     }
 
     /// Closes the connections whose connect or handshake has timed out.
@@ -132,7 +146,7 @@ impl FailureHandler<'_> {
         let Some(request) = self.requests.finish(self.conns, id) else { return };
         match request.kind {
             RequestKind::Map => return self.on_map_failure(now),
-            RequestKind::Probe => return self.eventual.on_probe_end(self.conns, now, &request, Some(cause)),
+            RequestKind::Probe => return self.eventual.on_probe_end(self.conns, now, &request, Err(cause)),
             RequestKind::Eventual(mut batch) => {
                 self.eventual_replies().fail_batch(now, &mut batch, (request.sent_ns, request.store), cause)
             }

@@ -210,13 +210,13 @@ impl PoolHandler<'_> {
 
     /// Makes a connection usable after a successful handshake.
     pub(super) fn on_accepted(&mut self, now: Now, key: ConnKey, hello: &Hello) {
+        let handshake_ns = self.conns.handshake_ns(key, now.boot_ns);
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         self.calls.diagnosis.on_open(&conn.dialed);
         conn.open = true;
         conn.last_received_ns = now.boot_ns;
         conn.hello = Some(Box::new(*hello));
         conn.clock = ConnClock::new(now, conn.dialed_ns, hello.time_ms);
-        let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
         conn.timeout_ns =
             handshake_ns.saturating_mul(2).min(CONNECT_FACTOR_MAX * self.config.attempt_timeout_ms * 1_000_000);
         if conn.is_seed && hello.from.node.0 != 0 {

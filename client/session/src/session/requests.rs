@@ -55,10 +55,11 @@ impl RequestKind {
         }
     }
 
-    /// Returns the longest time for which the store holds the request on purpose, ms.
+    /// Returns the longest time for which the store holds the request on purpose, by this client's clock, ms.
     fn wait_ms(&self) -> u64 {
         match self {
-            RequestKind::Query(_, pending) => pending.wait_ms(),
+            // The store's clock may be as much slower as a lease allows.
+            RequestKind::Query(_, pending) => pending.wait_ms() / 4 * 5,
             RequestKind::Eventual(batch) => batch.wait_ms,
             _ => 0,
         }

@@ -336,6 +336,11 @@ impl Controller {
         *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) }
     }
 
+    /// Returns a store of each node that reports, but to which the meta leader cannot connect.
+    pub fn unreachable_stores(&self) -> impl Iterator<Item = StoreId> {
+        self.health.unreachable.iter().map(|&node| StoreId { node, store: 0 })
+    }
+
     fn needs_pass(&self, now: Now, health: &Health) -> bool {
         let has_changed = self.reports.has_news || *health != self.health;
         // A reset depends on the times of the other stores' reports, which are no news.

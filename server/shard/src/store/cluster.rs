@@ -82,9 +82,9 @@ impl Cluster {
         self.next_tick_ns
     }
 
-    /// Returns the shards for whose new replicas no node has space, if this store leads the meta group.
-    pub(super) fn shards_without_space(&self) -> &[ShardId] {
-        if let MetaLeader::Active(_, controller) = &self.meta { controller.shards_without_space() } else { &[] }
+    /// Returns the controller, if this store leads the meta group.
+    pub(super) fn active_controller(&self) -> Option<&ringkv_core::meta::Controller> {
+        if let MetaLeader::Active(_, controller) = &self.meta { Some(controller) } else { None }
     }
 
     /// Runs the store reconciler again, although the map has not changed.

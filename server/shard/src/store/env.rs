@@ -25,8 +25,10 @@ use ringkv_core::commit_time::CommitTime;
 use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -45,6 +47,10 @@ pub(super) struct Env {
     pub(super) timing: LoopTiming,
     /// The commit time as of the last health tick.
     pub(super) commit_time: CommitTime,
+    /// Whether the store was fit at the last health tick.
+    pub(super) is_fit: bool,
+    /// The peers that were not.
+    pub(super) unfit_peers: BTreeSet<StoreId>,
     pub(super) memory: Memory,
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
     pub(super) failed: Option<StorageError>,
@@ -58,6 +64,11 @@ pub(super) struct Env {
 }
 
 impl Env {
+    /// Returns whether gossip calls `node` down.
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.context.as_ref().is_some_and(|context| context.is_down(node))
+    }
+
     /// Returns the boot clock and the steady clock. The wall clock of the host may jump.
     pub(super) fn now(&self) -> Now {
         self.clock.borrow_mut().read(self.host.now())

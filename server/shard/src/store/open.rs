@@ -206,6 +206,8 @@ async fn try_open(
         failures,
         clock,
         commit_time: Default::default(),
+        is_fit: true,
+        unfit_peers: Default::default(),
         stop_by_ns: None,
         reset_token,
         engine,

@@ -9,6 +9,8 @@ pub mod disk_space;
 mod fitness;
 mod full_shards;
 mod io_errors;
+mod moves;
+mod replies;
 mod space_seeds;
 mod stale_replicas;
 mod unknown_commits;

@@ -15,6 +15,7 @@ use crate::session::handlers::{EventualBatchHandler, EventualReplyHandler};
 use crate::session::requests::{Request, RequestKind};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::Now;
+use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::node;
 
 /// The session probes a connection after it has waited in silence for the attempt timeout divided by this.
@@ -31,18 +32,20 @@ impl Eventual {
         self.probe_ns.get_or_insert(at_ns);
     }
 
-    /// Handles the end of a probe. `failure` is `None` if it got a reply.
+    /// Handles the reply to a probe, or its failure. An unfit store names itself in the place of a leader.
     pub(in crate::session) fn on_probe_end(
         &mut self,
         conns: &mut Conns,
         now: Now,
         probe: &Request,
-        failure: Option<Cause>,
+        result: Result<StatusHeader, Cause>,
     ) {
-        match conns.table.get_mut(&probe.conn) {
-            Some(conn) => conn.has_probe = false,
-            None if failure == Some(Cause::TimedOut) => self.owners.avoid_node(now, probe.store.node),
-            None => {}
+        if result.map_or_else(|cause| cause == Cause::TimedOut, |header| header.leader.is_some()) {
+            self.owners.avoid_node(now, probe.store.node);
+        }
+        if let Some(conn) = conns.table.get_mut(&probe.conn) {
+            conn.has_probe = false;
+            conn.confirmed_until_ns = if result.is_ok() { now.boot_ns + IDLE_MAX_NS } else { 0 };
         }
     }
 }

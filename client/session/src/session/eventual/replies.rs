@@ -6,7 +6,7 @@
 use super::Eventual;
 use super::owners::Route;
 use super::queue::{OpKind, QueuedOp};
-use super::requests::EventualBatch;
+use super::requests::{EventualBatch, IDLE_MAX_NS};
 use crate::call::Completion;
 use crate::call::eventual::EventualReply;
 use crate::conns::Conns;
@@ -174,6 +174,9 @@ impl EventualReplyHandler<'_> {
         self.eventual.follow_clocks(self.conns, now, &meta, reply);
         self.eventual.release_batch(&batch);
         if let Some(bytes_per_key) = reply_bytes.checked_div(served) {
+            if !matches!(batch.settings.kind, OpKind::Scan | OpKind::Inspect) {
+                self.conns.table.entry(conn).and_modify(|conn| conn.confirmed_until_ns = now.boot_ns + IDLE_MAX_NS);
+            }
             self.on_batch_served(now, &batch, store, reply, bytes_per_key);
             if batch.settings.kind == OpKind::Get {
                 self.pool().record_read_reply(now, store, reply_bytes, served);

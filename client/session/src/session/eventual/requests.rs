@@ -17,8 +17,8 @@ use ringkv_wire::status::Status;
 
 /// Maximum number of requests in flight per connection. Queries share the count, and keep room beyond this limit.
 const CONN_WINDOW: usize = 256;
-/// An increment is sent only on a connection that has received something within this time. Otherwise it waits for a
-/// probe, because an increment that is lost on a dead connection has an unknown outcome and cannot be sent again.
+/// An increment or a scan is sent only to a store that has shown its fitness within this time, and otherwise waits for a
+/// probe. An increment whose reply is lost cannot be sent again, and an unfit store does not decline a scan.
 pub(super) const IDLE_MAX_NS: u64 = 1_000_000_000;
 /// Maximum time for which the session waits for the reply to an increment, beyond the attempt timeout.
 const INCREMENT_WAIT_MAX_MS: u64 = 60_000;
@@ -42,6 +42,10 @@ pub(crate) struct EventualBatch {
 impl EventualBatch {
     pub fn is_write(&self) -> bool {
         self.settings.kind.is_write()
+    }
+
+    pub fn is_increment(&self) -> bool {
+        self.settings.kind == OpKind::Increment
     }
 
     pub fn op_count(&self) -> usize {
@@ -110,12 +114,12 @@ impl EventualBatchHandler<'_> {
             let coalescer = if kind.is_write() { &conn.writes } else { &conn.reads };
             coalescer.delay_until_ns(now.boot_ns, queue.ops.len()).unwrap_or(0).max(queue.backoff(kind).ready_ns)
         });
-        let is_idle = conn.last_received_ns + IDLE_MAX_NS < now.boot_ns;
+        let is_confirmed = now.boot_ns < conn.confirmed_until_ns;
         let mut wake_ns = u64::MAX;
         let mut needs_probe = false;
         let ops = queue.take_batch(|kind| {
             let ready_ns = ready_ns[kind as usize];
-            let is_unsafe = kind == OpKind::Increment && is_idle;
+            let is_unsafe = matches!(kind, OpKind::Increment | OpKind::Scan) && !is_confirmed;
             needs_probe |= is_unsafe;
             if ready_ns > now.boot_ns {
                 wake_ns = wake_ns.min(ready_ns);

@@ -1,7 +1,7 @@
 //! Follows the progress of one Raft replica, and decides when a leader yields.
 //!
 //! - A leader transfers to the best current voter, if that is better than itself.
-//! - A leader that is unable or low on space, and cannot transfer, steps down if the better voters are a majority.
+//! - A leader that is unable or low on space, and cannot transfer, steps down if the others can elect a better one.
 //!   Otherwise it stays, and serves reads.
 //! - A replica that knows a better voter campaigns later. It always votes, and wins if only it has the newest log.
 //!
@@ -34,6 +34,8 @@ const LINK_PATIENCE_NS: u64 = 800 * MS;
 const PATIENCE_FACTOR: u64 = 10;
 /// The longest wait before the first attempt to yield.
 const PATIENCE_NS_MAX: u64 = 15_000 * MS;
+/// A transfer outlasts this round trip even with the shortest election timeout.
+const TRANSFER_ROUND_TRIP_NS: u64 = 120 * MS;
 /// The time between two attempts to yield. Each attempt pauses the shard's writes, so the time doubles.
 const RETRY_NS: u64 = 1_000 * MS;
 const RETRY_DOUBLINGS_MAX: u32 = 4;
@@ -254,6 +256,12 @@ impl Group {
         monitor.peers.get(&member.store).filter(|peer| !peer.is_stalled())?.state()
     }
 
+    /// Returns whether the link to `member` is so much slower than those to a majority that a transfer would time out.
+    fn is_distant(&self, monitor: &Monitor, member: MemberId) -> bool {
+        let limit_ns = TRANSFER_ROUND_TRIP_NS.max(2 * self.view.delays.round_trip_ns);
+        monitor.peers.get(&member.store).is_some_and(|peer| peer.round_trip_ns > limit_ns)
+    }
+
     /// Returns the current voter that would lead best, among those for which `is_allowed` holds.
     pub fn successor(
         &self,
@@ -267,7 +275,7 @@ impl Group {
             let state = Group::reachable(monitor, member)?;
             Some(Rank {
                 priority: state.priority_of(raft.shard()),
-                is_demoted: state.is_demoted,
+                is_demoted: state.is_demoted || self.is_distant(monitor, member),
                 matched: Reverse(follower.matched),
                 spread: shard_hash.wrapping_mul(member.store.node.0 << 1 | 1),
                 member,
@@ -283,7 +291,7 @@ impl Group {
         // An unable voter never qualifies, even if this replica is unable too.
         let leads_no_worse = state.priority_of(raft.shard()) <= self.view.priority.min(Priority::LowSpace);
         let is_election_short = state.sync_ns.max(self.view.delays.sync_ns) < SLOW_SYNC_NS;
-        leads_no_worse && !state.is_demoted && is_election_short
+        leads_no_worse && !state.is_demoted && is_election_short && !self.is_distant(monitor, member)
     }
 
     /// Returns the input with which a leader should yield now, if another voter would do better.
@@ -332,12 +340,13 @@ impl Group {
         let own = self.view.priority;
         debug_assert!(raft.role() == Role::Leader && own != Priority::Fit, "only a leader with a problem may yield");
         let is_unable = own == Priority::Unable;
-        let is_better = |member: MemberId| {
-            let state = monitor.peers.get(&member.store).and_then(Peer::state);
-            state.is_some_and(|state| state.priority_of(raft.shard()) < own)
-        };
+        let state = |member: MemberId| monitor.peers.get(&member.store).and_then(Peer::state);
+        let is_better = |&member: &MemberId| state(member).is_some_and(|it| it.priority_of(raft.shard()) < own);
+        // A replica that cannot lead still votes, and a better leader can then repair it.
+        let can_follow = |member| state(member).is_some_and(|it| it.priority < own);
         let (_, config) = raft.config();
-        let may_step_down = own >= Priority::LowSpace && quorum::has_majority(config, is_better);
+        let has_alternative = config.voters.iter().any(is_better) && quorum::has_majority(config, can_follow);
+        let may_step_down = own >= Priority::LowSpace && has_alternative;
         let prefers_transfer = self.attempts == 0 || !may_step_down;
         match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
             // Between equal voters, leadership would move back and forth.

@@ -137,7 +137,7 @@ impl Monitor {
     pub fn tick(&mut self, now_ns: u64, peers: &BTreeSet<StoreId>, local: Local) {
         self.peers.retain(|store, _| peers.contains(store));
         for &store in peers {
-            self.peers.entry(store).or_default().tick();
+            self.peers.entry(store).or_default().tick(now_ns);
         }
         let by_speed = self.judge_speed(now_ns, &local);
         if by_speed != Priority::Fit {
@@ -247,10 +247,17 @@ impl Monitor {
         state.map_or(Priority::Fit, fitness) < fitness(&self.state)
     }
 
+    /// Returns the peers that call themselves unfit, or whose links have stalled.
+    pub fn unfit_peers(&self) -> BTreeSet<StoreId> {
+        let is_unfit = |peer: &Peer| peer.is_stalled() || peer.state().map(fitness) > Some(Priority::Fit);
+        self.peers.iter().filter(|(_, peer)| is_unfit(peer)).map(|(&store, _)| store).collect()
+    }
+
     /// Returns whether the store has a fault now. A demotion alone does not count, because the transfer of a replica
     /// can cause one, and would then delay the next transfer for minutes.
     pub fn has_fault(&self) -> bool {
-        self.is_unlinked || !matches!(self.state.priority, Priority::Fit | Priority::Evicted)
+        let has_low_priority = !matches!(self.state.priority, Priority::Fit | Priority::Evicted);
+        self.is_unlinked || self.speed.is_disk_stalled || has_low_priority
     }
 
     /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty
@@ -283,7 +290,16 @@ impl Monitor {
 
     /// Returns whether a full or hung disk has kept the replicas behind for `after_ms`, and for at least 10 s.
     pub fn needs_replacement(&self, after_ms: u64) -> bool {
-        let elapsed_ns = self.impaired_since_ns.map_or(0, |since_ns| self.ticked_ns.saturating_sub(since_ns));
+        self.has_lasted(self.impaired_since_ns, after_ms)
+    }
+
+    /// Returns the peers whose links have been stalled for `after_ms`, and for at least 10 s.
+    pub fn lost_peers(&self, after_ms: u64) -> Vec<StoreId> {
+        self.stalled_peers().filter(|store| self.has_lasted(self.peers[store].stalled_since_ns, after_ms)).collect()
+    }
+
+    fn has_lasted(&self, since_ns: Option<u64>, after_ms: u64) -> bool {
+        let elapsed_ns = since_ns.map_or(0, |since_ns| self.ticked_ns.saturating_sub(since_ns));
         elapsed_ns > after_ms.saturating_mul(MS).max(SLOW_NS)
     }
 

@@ -52,6 +52,8 @@ pub(super) struct Peer {
     is_unproven: bool,
     /// The ticks for which the peer has reported a stalled link.
     stalled_ticks: u32,
+    /// The time since which a link has been stalled, in either direction.
+    pub stalled_since_ns: Option<u64>,
 }
 
 impl Peer {
@@ -87,13 +89,14 @@ impl Peer {
         self.control_ticks.max(self.append_ticks).max(self.bulk_ticks) >= SILENT_TICKS
     }
 
-    pub fn tick(&mut self) {
+    pub fn tick(&mut self, now_ns: u64) {
         for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks] {
             *ticks = ticks.saturating_add(1);
         }
         self.is_unproven |= self.has_silent_link();
         let reports_stall = self.heartbeat().is_some_and(|heartbeat| heartbeat.is_link_stalled);
         self.stalled_ticks = if reports_stall { self.stalled_ticks.saturating_add(1) } else { 0 };
+        self.stalled_since_ns = self.is_stalled().then(|| self.stalled_since_ns.unwrap_or(now_ns));
     }
 
     /// Returns the echo for a heartbeat at this tick, or 0 unless the peer was heard since the previous one.

@@ -6,7 +6,7 @@
 //!
 //! - A store is *stalled* while one write or read takes far too long. Clients are waiting, so this counts at once.
 //! - A store is *slow* if the delay that its disk, CPU and network add to a write stays too high. Requests still
-//!   succeed, so this counts only after [`SLOW_NS`], or after [`SUSPECT_NS`] if the delay is as long as a stall.
+//!   succeed, so this counts only after [`SLOW_NS`], or after [`SUSPECT_NS`] if the delay is far too high.
 
 use super::peer::REPORTED_NS_MAX;
 use super::{Local, MS, SAMPLE_NS_MAX, SLOW_SYNC_NS};
@@ -18,6 +18,8 @@ const FACTOR: u64 = 4;
 /// The multiple rises by 1 for each [`SLOW_MARGIN_NS`] of the peers' value, up to this limit.
 const FACTOR_MAX: u64 = 5 * FACTOR;
 const SLOW_MARGIN_NS: u64 = 50 * MS;
+/// Heartbeats that wait this long show a saturated link or CPU, behind which larger requests wait for seconds.
+const VERY_SLOW_MARGIN_NS: u64 = 150 * MS;
 /// The margin of a WAL write with entries. The peers write the same entries, so their values are recent.
 const STALL_MARGIN_NS: u64 = 500 * MS;
 /// The margin of a WAL write without entries. The peers first need the time to probe their own disks.
@@ -155,8 +157,13 @@ impl Speed {
         let elapsed_ns = elapsed_ns.min(SUSPECT_NS / 2);
         self.slow_for_ns = if self.slowness.is_some() { self.slow_for_ns + elapsed_ns } else { 0 };
         let weight = if (1..STRICT_NS).contains(&self.slow_for_ns) { 2 } else { 1 };
-        self.is_delayed = exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
-        if self.is_suspect() && exceeds(delay_ns, peers_delay_ns, STALL_MARGIN_NS) {
+        // Slow disks of the peers must not hide a slow network. Behind one, some heartbeats are seconds old, so a
+        // single peer with a fast link is proof enough.
+        let peers_network_ns = peers.iter().map(|peer| peer.delay_ns.saturating_sub(peer.sync_ns)).min();
+        let is_very_slow = exceeds(delay_ns, peers_delay_ns, VERY_SLOW_MARGIN_NS)
+            || exceeds(sample.network_ns.saturating_sub(sample.cpu_ns), peers_network_ns, VERY_SLOW_MARGIN_NS);
+        self.is_delayed = is_very_slow || exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
+        if self.is_suspect() && is_very_slow {
             self.slow_ns = SLOW_NS;
         } else if self.is_delayed {
             self.slow_ns = (self.slow_ns + elapsed_ns).min(SLOW_NS);
@@ -178,10 +185,12 @@ impl Speed {
 }
 
 /// Returns the time without a WAL write after which a store in the state `own` should measure its disk.
-pub(super) fn disk_probe_interval_ns<'a>(own: &StoreState, mut peers: impl Iterator<Item = &'a StoreState>) -> u64 {
+pub(super) fn disk_probe_interval_ns<'a>(own: &StoreState, peers: impl Iterator<Item = &'a StoreState> + Clone) -> u64 {
     // A peer must not hand its leaders to this store on the evidence of an old measurement.
-    let has_much_slower_peer = peers.any(|peer| peer.sync_ns > FACTOR * own.sync_ns + SLOW_SYNC_NS);
-    if has_much_slower_peer { STALL_MARGIN_NS } else { DISK_PROBE_NS }
+    let has_much_slower_peer = peers.clone().any(|peer| peer.sync_ns > FACTOR * own.sync_ns + SLOW_SYNC_NS);
+    // Only further writes tell a slow disk from a single slow write.
+    let may_be_slow = exceeds(own.sync_ns, median(peers.map(|peer| peer.sync_ns)), SLOW_MARGIN_NS);
+    if has_much_slower_peer || may_be_slow { STALL_MARGIN_NS } else { DISK_PROBE_NS }
 }
 
 /// Returns the median, or the larger of the two middle values.

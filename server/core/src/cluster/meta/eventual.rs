@@ -66,7 +66,7 @@ fn fault(map: &ClusterMap, health: &Health, shard: &ShardInfo, replica: &Replica
     }
     // A move would wait for a failed replica forever. In a settled shard, such a replica blocks nothing and may return.
     let is_gone = || has_failed(map, health, replica) || health.abandoned.contains(&replica.store.node);
-    (shard.state == ShardState::Moving && is_gone()).then_some("failed")
+    (shard.state == ShardState::Moving && (is_gone() || health.is_cut_off(shard, replica))).then_some("failed")
 }
 
 /// Returns whether `shard` can do without `replica`, which has a [`fault`].

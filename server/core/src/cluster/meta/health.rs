@@ -19,6 +19,8 @@ const DESCRIPTION_TIMEOUTS: u64 = 3;
 const STUCK_TIMEOUTS: u64 = 4;
 /// A store counts as unfit for this many such times after it was stuck. Its fault may not show without the move.
 const AVOIDED_TIMEOUTS: u64 = 10;
+/// Only this many bytes between two reports count as progress. A slower transfer cannot be what makes a store unfit.
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 /// Returns the interval between two reports of one store, ns: 1 s, and up to 5 s in a cluster of thousands of stores.
 pub fn report_interval_ns(map: &ClusterMap) -> u64 {
@@ -44,8 +46,10 @@ pub(super) struct Health {
     pub unreachable: BTreeSet<NodeId>,
     /// The nodes with a store that is unreachable or unfit, or was stuck. They receive only what no other can take.
     pub unfit: BTreeSet<NodeId>,
-    /// The stores that are unfit or lack the newest map, and have long made no progress.
+    /// The stores that are silent, unfit or lack the newest map, and have long made no progress.
     pub stuck: BTreeSet<StoreId>,
+    /// Each fit store with each peer that it has not reached for `replace_after`.
+    pub lost_links: BTreeSet<(StoreId, StoreId)>,
     /// The draining nodes that are silent and that gossip calls down. The operator does not want to wait for them.
     pub abandoned: BTreeSet<NodeId>,
     /// The replicas that their stores report as damaged or diverged.
@@ -78,14 +82,27 @@ impl Health {
             let is_taken = shard.wanted().any(|replica| replica.store.node == info.id);
             info.state == NodeState::Active && info.weight > 0 && !has_problem && !is_taken
         };
+        let lacks_link = map.eventual_pool(shard.id).is_some()
+            && shard
+                .previous()
+                .any(|it| self.lost_links.contains(&(joining.store, it.store)) && !self.is_cut_off(shard, it));
         // Without a better node, the move would only start again.
-        if self.stuck.contains(&joining.store) && map.nodes.iter().any(can_receive) {
+        if (self.stuck.contains(&joining.store) || lacks_link) && map.nodes.iter().any(can_receive) {
             return true;
         }
         let node = joining.store.node;
         let is_absent = self.is_complete && self.down.contains(&node);
         let is_urgent = shard.previous().any(|replica| self.crowded.contains(&replica.store.node));
         shard.id != ShardId::META && (self.full.contains(&node) || (is_absent && is_urgent))
+    }
+
+    /// Returns whether the move of the eventual `shard` should do without `owner`, which another owner cannot reach.
+    ///
+    /// If a fit owner left for a single faulty link, it would return as the next newcomer, and have the same problem.
+    pub fn is_cut_off(&self, shard: &ShardInfo, owner: &ReplicaInfo) -> bool {
+        let node = owner.store.node;
+        let may_leave = owner.role == ReplicaRole::Leaving || self.unfit.contains(&node) || self.down.contains(&node);
+        may_leave && shard.wanted().any(|other| self.lost_links.contains(&(other.store, owner.store)))
     }
 
     pub fn is_damaged(&self, shard: &ShardInfo, replica: &ReplicaInfo) -> bool {
@@ -126,6 +143,8 @@ pub(super) struct StoreRecord {
     waiting_since_ns: Option<u64>,
     /// The last time at which the store was fit and had the newest map, made progress, or was given a replica.
     advanced_ns: u64,
+    /// Whether the last report had an outdated map.
+    was_outdated: bool,
     /// The time until which the store counts as unfit, because it was stuck.
     avoided_until_ns: u64,
     /// The time since which all reports have said that the store lacks space.
@@ -233,7 +252,12 @@ impl Reports {
         report.is_unfit |= report.is_unreachable;
         // A store without peers cannot judge itself, but a hung disk or a stalled link keeps new maps from it.
         let is_sound = !report.is_unfit && (report.epoch >= map.epoch || report.epoch > store.report.epoch);
-        if is_sound || was_silent || report.incoming != store.report.incoming {
+        let received_bytes = |it: &StoreReport| it.incoming.iter().fold(0, |sum: u64, it| sum.saturating_add(it.1));
+        let is_receiving = received_bytes(&report).abs_diff(received_bytes(&store.report)) >= PROGRESS_BYTES_MIN;
+        // A store that receives nothing does not know the meta leader, and reaches it only now and then.
+        let was_outdated = std::mem::replace(&mut store.was_outdated, report.epoch < map.epoch);
+        let may_have_restarted = was_silent && !was_outdated;
+        if is_sound || may_have_restarted || is_receiving {
             store.advanced_ns = now.boot_ns;
         }
         if store.is_stuck(now, self.timeout_ns) {
@@ -387,6 +411,8 @@ impl Reports {
                 health.failed.extend(record.report.is_unreliable.then_some(store));
                 health.unreachable.extend(record.report.is_unreachable.then_some(store.node));
                 health.unfit.extend(is_unfit.then_some(store.node));
+                let lost_peers = record.report.lost_peers.iter().filter(|_| !is_unfit);
+                health.lost_links.extend(lost_peers.map(|&peer| (store, peer)));
                 health.stuck.extend(record.is_stuck(now, self.timeout_ns).then_some(store));
             }
             let damaged = record.report.damaged.iter();
@@ -403,7 +429,9 @@ impl Reports {
             if elapsed(node.heard_ns) > self.timeout_ns || info.state == NodeState::Evicted {
                 health.silent.insert(info.id);
                 health.down.insert(info.id);
-                health.dead.extend((elapsed(node.heard_ns) > replace_after_ns && is_down(info.id)).then_some(info.id));
+                let is_overdue = elapsed(node.heard_ns) > replace_after_ns;
+                health.dead.extend((is_overdue && is_down(info.id)).then_some(info.id));
+                health.stuck.extend(info.store_ids().filter(|_| is_overdue));
                 health.abandoned.extend((info.state == NodeState::Draining && is_down(info.id)).then_some(info.id));
                 continue;
             }

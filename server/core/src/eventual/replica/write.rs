@@ -24,6 +24,8 @@ use ringkv_wire::status::Status;
 
 /// Time without an answer after which an owner or a hint holder counts as down for one write.
 const HINT_AFTER: Timeout = Timeout { min_ms: 250, commits: 3 };
+/// The wait for owners that respond. On slow disks, they may first have to finish a flush.
+const LIVE_OWNER_WAIT: Timeout = Timeout { commits: 16, ..HINT_AFTER };
 /// The size of the logged and the refused objects after which the further updates of a request are refused as busy.
 const REQUEST_BYTES: usize = 4 << 20;
 
@@ -237,7 +239,9 @@ impl<T> Replica<T> {
             }
         }
         // A slow local disk must not use up the time of the other nodes.
-        if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + HINT_AFTER.ns(cx.commit_time)) {
+        let live = || write.targets.iter().filter(|target| target.has_counted || cx.is_live(target.member.store));
+        let wait = || if live().count() + 1 >= write.quorum.into() { LIVE_OWNER_WAIT } else { HINT_AFTER };
+        if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + wait().ns(cx.commit_time)) {
             self.writes.insert(id, write);
             return;
         }

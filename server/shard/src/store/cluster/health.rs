@@ -8,6 +8,7 @@ use crate::store::shard_state::TreeWriter;
 use bytes::Bytes;
 use ringkv_core::commit_time::CommitTime;
 use ringkv_core::conditions::{Conditions, Problems};
+use ringkv_core::eventual::Replica;
 use ringkv_core::leadership::{Local, Monitor, Outgoing, Priority, Probe};
 use ringkv_storage::wal::Record;
 use ringkv_wire::codec::WireError;
@@ -169,11 +170,13 @@ impl HealthHandler<'_> {
             self.health.flushed_ns = now.boot_ns;
             self.health.flushes = self.counters.flushes;
         }
+        // A store without a replica has no WAL writes, so only a new map tests its disk.
+        let saving_ns = if self.net.links.peers().is_empty() { self.cluster.maps.saving_ns(now) } else { 0 };
         let local = Local {
             synced_ns: self.health.synced_ns.take(),
             waiting_ns: self.wal.oldest_submission_ns().map_or(0, |since_ns| now.boot_ns.saturating_sub(since_ns)),
             waiting_bytes: self.wal.unsynced_bytes() as u64,
-            reading_ns: self.disk_reads.waiting_ns(now.boot_ns),
+            reading_ns: self.disk_reads.waiting_ns(now.boot_ns).max(saving_ns),
             lag_ns,
             priority: self.store_priority(),
             is_low_on_space: self.wal.is_low_on_space(),
@@ -197,9 +200,12 @@ impl HealthHandler<'_> {
     fn probe_idle_disk(&mut self) {
         let may_probe = self.wal.is_idle() && !self.wal.is_disk_full();
         if may_probe && self.health.monitor.is_disk_probe_due() {
-            let state = self.shards.iter().find(|state| !state.replica.is_stopped());
-            self.health.announced.probes += u64::from(state.is_some());
-            self.wal.queue_records(state.map(|state| Record::Committed { shard: state.shard, index: 0 }));
+            let strong = self.shards.iter().filter(|state| !state.replica.is_stopped()).map(|state| state.shard);
+            let eventual =
+                self.shards.eventual.values().filter(|it| it.replica.replica().is_some_and(Replica::is_listed));
+            let shard = strong.chain(eventual.map(|state| state.shard)).next();
+            self.health.announced.probes += u64::from(shard.is_some());
+            self.wal.queue_records(shard.map(|shard| Record::Committed { shard, index: 0 }));
         }
     }
 
@@ -283,8 +289,12 @@ impl HealthHandler<'_> {
         let Integrity { lineage, verifier, kept, .. } = &*self.integrity;
         let conflicts = lineage.conflicts().map(|peer| (Cause::Conflict, Some(peer)));
         // The meta leader may share no shard with this store, so that no heartbeats test their links.
-        let unreachable = self.cluster.reporter.unreachable_leader().map(|leader| (Cause::LinkStalled, Some(leader)));
-        let of_peers = conflicts.chain(unreachable);
+        let unreachable = self.cluster.reporter.unreachable_leader();
+        // A store that cannot receive the map does not know its new peers, and sends them nothing.
+        let is_connected =
+            |peer: &StoreId| self.net.links.is_link_up(*peer, Link::Control) && !self.env.is_down(peer.node);
+        let silent = self.health.monitor.lost_peers(0).into_iter().filter(is_connected);
+        let of_peers = conflicts.chain(silent.chain(unreachable).map(|peer| (Cause::LinkStalled, Some(peer))));
         let mut problems: Problems =
             of_store.chain(of_peers).chain(self.health.monitor.problems()).map(|it| (it, Vec::new())).collect();
         let mut add = |cause, peer, shard| problems.entry((cause, peer)).or_default().push(shard);
@@ -309,7 +319,10 @@ impl HealthHandler<'_> {
         lineage.record().stopped().for_each(|(shard, _)| add(Cause::Diverged, None, shard));
         verifier.mismatches().for_each(|shard| add(Cause::Mismatch, None, shard));
         kept.iter().for_each(|&shard| add(Cause::LostWrites, None, shard));
-        self.cluster.shards_without_space().iter().for_each(|&shard| add(Cause::NoSpace, None, shard));
+        if let Some(controller) = self.cluster.active_controller() {
+            controller.shards_without_space().iter().for_each(|&shard| add(Cause::NoSpace, None, shard));
+            problems.extend(controller.unreachable_stores().map(|it| ((Cause::LinkStalled, Some(it)), Vec::new())));
+        }
         problems
     }
 

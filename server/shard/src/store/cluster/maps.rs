@@ -22,6 +22,8 @@ pub(super) struct Maps {
     files: Option<MapFiles>,
     /// The state of the directory under the store's current map.
     directory: DirectoryState,
+    /// The start of the last save, boot ns.
+    saved_ns: u64,
     /// Earliest time of the next save, boot ns.
     save_from_ns: u64,
     /// Time of the next comparison with a peer, boot ns.
@@ -32,9 +34,22 @@ pub(super) struct Maps {
 }
 
 impl Maps {
+    /// Returns the age of the running save, or 0.
+    pub(super) fn saving_ns(&self, now: Now) -> u64 {
+        if self.files.is_none() { now.boot_ns.saturating_sub(self.saved_ns) } else { 0 }
+    }
+
     pub(super) fn new(files: MapFiles, directory: DirectoryState) -> Maps {
         let spreading = Spreading::default();
-        Maps { files: Some(files), directory, save_from_ns: 0, next_ping_ns: 0, spreading, is_first_of_node: false }
+        Maps {
+            files: Some(files),
+            directory,
+            saved_ns: 0,
+            save_from_ns: 0,
+            next_ping_ns: 0,
+            spreading,
+            is_first_of_node: false,
+        }
     }
 }
 
@@ -79,6 +94,7 @@ impl ClusterHandler<'_> {
         let maps = &mut self.cluster.maps;
         let Some(map) = self.env.pending_map.clone().filter(|_| now.boot_ns >= maps.save_from_ns) else { return };
         let Some(mut files) = maps.files.take_if(|_| !self.integrity.holds_map()) else { return };
+        maps.saved_ns = now.boot_ns;
         let reset = map.last_reset(self.env.config.id);
         let directory = match maps.directory {
             // The store may have used the directory of any reset other than the one that it has just asked for.

@@ -56,6 +56,7 @@ impl ClusterHandler<'_> {
             is_unreliable: self.env.is_unreliable()
                 || self.health.monitor.needs_replacement(map.settings.replace_after_ms),
             is_unfit: self.health.monitor.has_fault(),
+            lost_peers: self.health.monitor.lost_peers(map.settings.replace_after_ms),
             is_unreachable: false,
             rewriting: self.shards.rewriting_shards(self.env, self.wal.lacks_space(self.env)),
             clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),

@@ -10,13 +10,15 @@ use bytes::Bytes;
 use ringkv_core::raft::LOG_TIME_AHEAD_MS;
 use ringkv_core::raft::{Delays, Input};
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
 
 /// One round of balancing transfers one leadership per this many replicas. Each transfer briefly delays requests.
 const REPLICAS_PER_TRANSFER: usize = 16;
 /// Minimum interval between two balancing transfers of one shard, ns. Each failed transfer doubles it, up to 6 times.
 const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
+/// The pause after all voters have failed to reach a learner, ns. The meta leader needs it to find that learner stuck.
+const ROTATION_INTERVAL_NS: u64 = 120_000_000_000;
 /// A transfer counts as failed if the leadership returns within this time, ns.
 const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
@@ -47,27 +49,36 @@ impl HealthHandler<'_> {
         }
     }
 
-    /// Transfers some leaderships to their shards' preferred stores, if those are connected, healthy and up to date. A
-    /// shard that is moving keeps its leader, which is the source of the new replica.
+    /// Returns the replica that should take over from the leader in `slot`, if it is connected and healthy.
+    ///
+    /// That is the preferred leader of a settled shard. A moving shard keeps its leader, which is the source of the new
+    /// replica. But if the link to that replica fails while its node runs, the voters lead in turn.
+    fn next_leader(&self, now: Now, slot: Slot) -> Option<MemberId> {
+        let replica = &self.shards[slot].replica;
+        let info = self.env.map.shard(self.shards[slot].shard).filter(|_| replica.is_leader())?;
+        let may_lead = |member: &MemberId| {
+            self.net.links.is_up(member.store)
+                && replica.group.may_return_to(&self.health.monitor, &replica.raft, *member)
+        };
+        if info.state == ShardState::Settled {
+            return info.replicas.first().map(ReplicaInfo::member).filter(may_lead);
+        }
+        let config = replica.config();
+        let is_cut_off =
+            |it: &MemberId| !self.net.links.health(it.store).is_usable() && !self.env.is_down(it.store.node);
+        let others = config.voters.iter().copied().filter(may_lead);
+        let next = others.min_by_key(|&voter| (voter < replica.raft.id(), voter));
+        next.filter(|_| now.boot_ns >= replica.leader_timers.next_rotation_ns && config.learners.iter().any(is_cut_off))
+    }
+
+    /// Transfers some leaderships to their [next leaders](Self::next_leader), if those are up to date.
     pub(crate) fn balance_leaders(&mut self, now: Now) {
-        let me = self.env.config.id;
         let mut transfers_left = self.shards.len().div_ceil(REPLICAS_PER_TRANSFER);
         for slot in self.shards.slots() {
             let state = &self.shards[slot];
-            let info = self.env.map.shard(state.shard).filter(|info| info.state == ShardState::Settled);
-            let Some(preferred) = info.and_then(|info| info.replicas.first()).map(ReplicaInfo::member) else {
-                continue;
-            };
             let cooled_down = now.boot_ns.saturating_sub(state.replica.leader_timers.last_transfer_ns)
                 > TRANSFER_COOLDOWN_NS << state.replica.leader_timers.failed_transfers.min(6);
-            if preferred.store == me
-                || !state.replica.is_leader()
-                || !cooled_down
-                || !state.replica.group.may_return_to(&self.health.monitor, &state.replica.raft, preferred)
-                || !self.net.links.is_up(preferred.store)
-            {
-                continue;
-            }
+            let Some(preferred) = self.next_leader(now, slot).filter(|_| cooled_down) else { continue };
             let status = state.replica.raft.status();
             if status.peers.iter().any(|p| p.member == preferred && p.matched == status.last_index) {
                 let replica = &mut self.shards[slot].replica;
@@ -78,6 +89,9 @@ impl HealthHandler<'_> {
                 replica.leader_timers.failed_transfers =
                     if has_failed { replica.leader_timers.failed_transfers + 1 } else { 0 };
                 replica.leader_timers.last_transfer_ns = now.boot_ns;
+                if !replica.config().learners.is_empty() {
+                    replica.leader_timers.next_rotation_ns = now.boot_ns + ROTATION_INTERVAL_NS;
+                }
                 self.raft().step(slot, now, Input::TransferLeader { to: Some(preferred) });
                 transfers_left -= 1;
                 if transfers_left == 0 {

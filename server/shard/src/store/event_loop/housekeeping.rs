@@ -42,6 +42,8 @@ impl Store {
             self.use_accepted_links(now);
             self.health().health_tick(now, lag_ns);
             self.env.commit_time = self.health().commit_time();
+            self.env.is_fit = self.health.monitor.is_fit();
+            self.env.unfit_peers = self.health.monitor.unfit_peers();
         }
         if self.handle.is_stopping() {
             if self.env.stop_by_ns.is_none() {

@@ -241,7 +241,7 @@ impl PeerLinks {
         self.peers.iter().nth(random as usize % self.peers.len().max(1)).copied()
     }
 
-    pub(super) fn is_link_up(&self, peer: StoreId, link: Link) -> bool {
+    pub(crate) fn is_link_up(&self, peer: StoreId, link: Link) -> bool {
         self.by_peer.get(&(peer, link)).is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
     }
 

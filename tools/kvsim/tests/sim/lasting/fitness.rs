@@ -27,7 +27,7 @@ fn now_ms(harness: &Harness) -> u64 {
     harness.cluster.exec.now_ns() / MS
 }
 
-fn inject_for_everyone(harness: &Harness, n: usize, fault: LastingFault, ms: u64) {
+pub(super) fn inject_for_everyone(harness: &Harness, n: usize, fault: LastingFault, ms: u64) {
     let cluster = harness.cluster.clone();
     let exec = &harness.cluster.exec;
     exec.spawn(exec.new_group(), fault.inject_reaching(Reach::Everyone, cluster, n, exec.now_ns() + ms * MS));
@@ -213,8 +213,32 @@ fn leaders_leave_a_full_disk_at_once_although_all_disks_are_slow() {
     assert_eq!(failed_puts(&harness, 10, 15_000), 0);
 }
 
+#[test]
+fn slow_disk_of_an_idle_node_is_reported() {
+    let harness = start(setup());
+    harness.sleep(60_000);
+    inject(&harness, 0, LastingFault::SlowDisk(170), 100_000);
+    harness.sleep(20_000);
+    assert!(problems(&harness).contains("slow disk"), "{}", problems(&harness));
+}
+
+#[test]
+fn leaders_do_not_try_to_return_over_a_slow_link() {
+    let harness = start(setup());
+    inject(&harness, 0, LastingFault::Paused, 2_000);
+    harness.sleep(1_500);
+    let peer = if leaders(&harness, 1) > leaders(&harness, 2) { 1 } else { 2 };
+    let led = leaders(&harness, peer);
+    inject(&harness, 0, LastingFault::SlowLink(peer, 800), 100_000);
+    harness.sleep(20_000);
+    let elections = harness.cluster.checker.elections();
+    harness.sleep(40_000);
+    assert!(led > 3 && leaders(&harness, peer) == led, "the peer must keep leaders of the other node");
+    assert_eq!(harness.cluster.checker.elections(), elections);
+}
+
 /// Returns the number of replicas that are moving to `node`.
-fn joining(harness: &Harness, node: NodeId) -> usize {
+pub(super) fn joining(harness: &Harness, node: NodeId) -> usize {
     let map = harness.cluster.map();
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     replicas.filter(|replica| replica.store.node == node && replica.role == ReplicaRole::Joining).count()
@@ -226,6 +250,7 @@ fn node_with_a_wrong_address_receives_no_replica() {
     harness.cluster.net.set_record(&harness.cluster.nodes[3].address(), ([10, 2, 0, 0], 7000).into());
     let unreachable = harness.join();
     harness.sleep(5_000);
+    wait_for_status(&harness, "link stalled");
     let wiped = harness.cluster.nodes[2].id().expect("the node has joined");
     harness.cluster.wipe(2);
     harness.cluster.start(2);

@@ -278,3 +278,19 @@ fn only_current_ttls_are_reported_and_no_timer_stays() {
     assert_eq!(harness.run(digest).unwrap().changes, 0);
     harness.cluster.clear();
 }
+
+#[test]
+fn idle_poll_ends_although_the_clock_of_its_store_is_slower() {
+    let harness = Setup::default().start();
+    set_retention(&harness, Some(60_000));
+    harness.cluster.nodes.iter().for_each(|node| node.clock.set_drift(harness.cluster.exec.now_ns(), -90_000));
+    let client = harness.clients.new_caller(harness.cluster.net.add_machine(), Some(150)).client;
+    let mut watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).expect("a valid range");
+    let lost = harness.run(async move {
+        poll_all(&client, &mut watcher).await;
+        while watcher.next_batch(client.host().now()).is_some() {}
+        poll_all(&client, &mut watcher).await;
+        client.stats().lost
+    });
+    assert_eq!(lost, 0);
+}

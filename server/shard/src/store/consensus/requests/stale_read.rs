@@ -7,7 +7,7 @@ use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
 use crate::store::shard_state::Slot;
-use ringkv_core::commit_time::Timeout;
+use ringkv_core::commit_time::{CommitTime, Timeout};
 use ringkv_core::effects::ReadState;
 use ringkv_core::freshness::{Freshness, Proof, renewal_ns};
 use ringkv_core::raft::Input;
@@ -143,7 +143,8 @@ impl ReadHandler<'_> {
         let applied = replica.applied;
         let has_leader = replica.remote_leader().is_some();
         let proof = replica.reads.stale.freshness.proof(applied);
-        let wait_ns = PROOF_WAIT.ns(self.env.commit_time);
+        // The commit time of an unfit store is no measure for the other replicas, which may answer at once.
+        let wait_ns = PROOF_WAIT.ns(if self.env.is_fit { self.env.commit_time } else { CommitTime::default() });
         let mut newest_ns = None;
         for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;

@@ -113,8 +113,12 @@ impl SnapshotHandler<'_> {
         if !replica.raft.needs_snapshot(index, index_term) && !self.can_repair_from(slot, index, index_term) {
             return self.send_not_needed(slot, from, snapshot, index);
         }
-        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence.
-        if running.is_some_and(|running| running.from == from || now.boot_ns >= running.heard_ns + DISPLACE_NS) {
+        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence, unless
+        // they are fitter. The commits of a new leader may depend on this replica.
+        let gives_way = |old: &IncomingSnapshot| {
+            old.from == from || self.is_fitter(from, old.from) || now.boot_ns >= old.heard_ns + DISPLACE_NS
+        };
+        if running.is_some_and(gives_way) {
             self.abort_snapshot(now, key);
         }
         let is_move = self.is_joining(slot);
@@ -172,6 +176,10 @@ impl SnapshotHandler<'_> {
         self.snapshots.tick_by(now.boot_ns);
     }
 
+    fn is_fitter(&self, sender: MemberId, other: MemberId) -> bool {
+        self.env.unfit_peers.contains(&other.store) && !self.env.unfit_peers.contains(&sender.store)
+    }
+
     /// Ends a transfer because the log already holds the snapshot's last entry. Replication can continue after it.
     pub(super) fn send_not_needed(&mut self, slot: Slot, from: MemberId, snapshot: u64, index: u64) {
         let body = SnapshotBody::Installed { index: self.shards[slot].replica.applied.max(index) };
@@ -196,7 +204,8 @@ impl SnapshotHandler<'_> {
     /// here. Returns `false` if the replica should take the offer of `from` instead.
     fn ask_previous_source(&mut self, now: Now, key: ReplicaKey, from: MemberId, index: u64) -> bool {
         let Some(kept) = self.snapshots.kept.get_mut(&key) else { return false };
-        let Some(source) = kept.source.filter(|source| *source != from && self.net.links.is_up(source.store)) else {
+        let works = |store| self.net.links.is_up(store) && !self.env.unfit_peers.contains(&store);
+        let Some(source) = kept.source.filter(|source| *source != from && works(source.store)) else {
             return false;
         };
         let asks = now.boot_ns < *kept.asked_ns.get_or_insert(now.boot_ns) + ASK_SOURCE_NS;

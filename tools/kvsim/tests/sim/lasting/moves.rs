@@ -1,0 +1,95 @@
+//! A move or a catch-up does not wait for a faulty link or node if the sound ones suffice.
+
+use super::fitness::{inject_for_everyone, joining};
+use super::{inject, problems, setup};
+use crate::harness::{SHARD, Setup};
+use kvsim::faults::lasting::{Direction, LastingFault};
+use kvsim::world::net::PacketFilter;
+use ringkv_shard::config::StoreLimits;
+use ringkv_storage::sst::block::compression::Compression;
+use ringkv_wire::hello::Link;
+use ringkv_wire::msg::admin::{Command, SettingsChange};
+use ringkv_wire::ring::topology::ShardState;
+
+/// Outlasts each test.
+const FAULT_MS: u64 = 300_000;
+const MOVE_MS: u64 = 25_000;
+
+/// Returns a cluster whose snapshots are as large as its data.
+fn uncompressed(nodes: usize) -> Setup {
+    let limits = StoreLimits { compression: Compression::None, ..Setup::default().limits };
+    Setup { nodes, limits, ..Setup::default() }
+}
+
+#[test]
+fn leader_that_cannot_reach_the_new_replica_hands_over() {
+    let harness = Setup { nodes: 4, ..Setup::default() }.start();
+    let leader = harness.leader(SHARD);
+    let target = (0..4).find(|&n| harness.shard_view(n, SHARD).is_none()).expect("one node has no replica");
+    let drained = harness.cluster.nodes[leader].id().expect("the node has joined");
+    inject(&harness, leader, LastingFault::Filter(Direction::To(target), PacketFilter::Of(Link::Bulk)), FAULT_MS);
+    harness.admin(Command::Drain(drained));
+    assert!(harness.poll(MOVE_MS, || harness.shards_on(drained).is_empty()), "{:?}", harness.cluster.map().shards);
+}
+
+#[test]
+fn eventual_move_does_without_an_owner_whose_links_stay_stalled() {
+    for is_leaver in [true, false] {
+        let harness = Setup { nodes: 5, replace_after_ms: 10_000, ..Setup::eventual() }.start();
+        let key = harness.key("key");
+        harness.add_sibling(&key, "value");
+        let [drained, other, _] = harness.owners();
+        let faulty = harness.machine(if is_leaver { drained } else { other });
+        inject(&harness, faulty, LastingFault::Filter(Direction::Both, PacketFilter::Of(Link::Bulk)), FAULT_MS);
+        harness.sleep(3_000);
+        let newcomer = harness.drain(drained);
+        let is_settled = || harness.shard().state == ShardState::Settled && !harness.is_owner(drained);
+        assert!(harness.poll(MOVE_MS, is_settled), "{:?}", harness.shard());
+        assert_eq!(harness.stored(newcomer, "key"), ["value"]);
+    }
+}
+
+#[test]
+fn move_leaves_a_destination_behind_a_narrow_link() {
+    let harness = uncompressed(5).start();
+    harness.fill(60_000);
+    let drained = harness.cluster.nodes[harness.leader(SHARD)].id().expect("the node has joined");
+    let others = Vec::from_iter((0..5).filter(|&n| harness.shard_view(n, SHARD).is_none()));
+    harness.admin(Command::Drain(drained));
+    let is_target = |n: &&usize| harness.cluster.nodes[**n].id().is_some_and(|id| joining(&harness, id) > 0);
+    assert!(harness.run_until(10_000, || others.iter().any(|n| is_target(&n))));
+    let target = *others.iter().find(is_target).expect("the move has started");
+    inject_for_everyone(&harness, target, LastingFault::NarrowLink(300), FAULT_MS);
+    assert!(harness.poll(2 * MOVE_MS, || harness.shards_on(drained).is_empty()), "{:?}", harness.cluster.map().shards);
+    assert!(!harness.shards_on(harness.cluster.nodes[target].id().expect("the node has joined")).contains(&SHARD));
+}
+
+#[test]
+fn follower_takes_the_snapshot_of_a_new_leader_instead_of_a_slow_one() {
+    let harness = uncompressed(3).start();
+    let leader = harness.leader(SHARD);
+    let follower = harness.follower();
+    harness.cluster.kill(follower, false);
+    (0..2).for_each(|_| harness.fill(60_000));
+    harness.cluster.start(follower);
+    assert!(harness.run_until(10_000, || harness.counter("snapshot_bytes_received") > 0));
+    inject_for_everyone(&harness, leader, LastingFault::SlowNetwork(400), FAULT_MS);
+    harness.wait_until("another replica leads", || harness.leader(SHARD) != leader);
+    let is_current = || harness.applied(follower, SHARD) == Some(harness.cluster.checker.last_applied(SHARD));
+    assert!(harness.poll(5_000, is_current));
+    assert!(harness.counter("snapshots_interrupted") > 0);
+}
+
+#[test]
+fn hung_disk_of_a_node_without_replicas_is_reported() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let pause = |paused| Command::Configure(SettingsChange { paused: Some(paused), ..SettingsChange::default() });
+    harness.admin(pause(true));
+    let node = harness.join();
+    harness.sleep(3_000);
+    assert_eq!(harness.cluster.map().replica_count(node), 0);
+    inject(&harness, 3, LastingFault::HungDisk, FAULT_MS);
+    harness.admin(pause(false));
+    harness.sleep(10_000);
+    assert!(problems(&harness).contains(&format!("disk stalled ({node}/0)")), "{}", problems(&harness));
+}

@@ -1,0 +1,70 @@
+//! No kind of call waits for an unfit replica, or gives up on a fit one that is about to answer.
+
+use super::{inject, problems, setup};
+use crate::harness::{Harness, MS, Setup};
+use kvsim::faults::lasting::{Direction, LastingFault};
+use kvsim::workload::client::Client;
+use kvsim::world::cluster::KEYSPACE;
+use kvsim::world::net::LinkQuality;
+use ringkv_session::{Command, Completion, ReadLevel, SessionConfig};
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::request::Update;
+use ringkv_wire::ids::ClientId;
+use std::time::Duration;
+
+fn start_with_counters() -> Harness {
+    Setup { resolve: Some(Resolve::Counter), ..Setup::eventual() }.start()
+}
+
+#[test]
+fn increment_outlasts_a_retransmission_despite_a_short_attempt_timeout() {
+    let harness = start_with_counters();
+    let machine = harness.cluster.net.add_machine();
+    let key = harness.clients.new_caller(machine, Some(100)).eventual(harness.keyspace, "key");
+    harness.update(&key, Update::Increment(1));
+    let late = LinkQuality { delay_ns: (250 * MS, 250 * MS), ..harness.cluster.plan.lan };
+    harness.cluster.nodes.iter().for_each(|node| harness.cluster.net.set_quality(node.machine, machine, Some(late)));
+    harness.update(&key, Update::Increment(1));
+}
+
+#[test]
+fn new_client_sends_no_increment_to_an_unfit_owner() {
+    let harness = start_with_counters();
+    let [first, _, _] = harness.owners();
+    inject(&harness, harness.machine(first), LastingFault::Cut(Direction::Both), 60_000);
+    harness.sleep(5_000);
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    harness.update(&caller.eventual(harness.keyspace, "key"), Update::Increment(1));
+    assert_eq!(caller.client.stats().retries, 0, "the refusal of an unfit owner could get lost");
+}
+
+#[test]
+fn eventual_scan_does_not_wait_for_a_hung_disk() {
+    let harness = Setup::eventual().start();
+    let [first, second, _] = harness.owners();
+    inject(&harness, harness.machine(first), LastingFault::HungDisk, 60_000);
+    harness.add_sibling(&harness.key("k1").via(second), "value");
+    harness.sleep(5_000);
+    assert!(problems(&harness).contains("disk stalled"));
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    let values = harness.scan(&caller.eventual(harness.keyspace, "").timeout_ms(5_000));
+    assert_eq!((values, caller.client.stats().lost), (Some(vec!["value".into()]), 0));
+}
+
+#[test]
+fn distant_follower_does_not_hold_a_bounded_read() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let cluster = &harness.cluster;
+    let follower = harness.follower();
+    inject(&harness, follower, LastingFault::SlowNetwork(950), 60_000);
+    harness.sleep(15_000);
+    let rack = format!("rack{}", follower + 1);
+    let host = cluster.tool_host(cluster.net.add_machine(), cluster.exec.new_group());
+    let config = SessionConfig { rack, ..SessionConfig::new(cluster.seeds(), ClientId([9; 16])) };
+    let client = Client::with_config(host, config);
+    let get = Command::Get { keyspace: KEYSPACE, key: "k0".into() };
+    let level = ReadLevel::Bounded(Duration::from_millis(400));
+    let result = harness.run(async move { client.call(get, 900, Some(level)).await });
+    assert!(matches!(result, Completion::Get(Ok(_))), "{result:?}");
+    assert!(harness.counter("follower_reads_held") > 0);
+}
