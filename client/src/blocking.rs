@@ -127,7 +127,7 @@ impl Blocking {
             let mut config = self.0.config.clone();
             // A forked child must reach the cluster in which its keyspace ID is valid, even if the seeds are gone.
             if let Some(map) = self.0.first_map.get() {
-                let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
+                let nodes = map.nodes.iter().map(|node| node.address_for_clients());
                 config.seeds.extend(nodes.cloned());
                 config.cluster = map.cluster;
             }

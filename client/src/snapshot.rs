@@ -57,7 +57,7 @@ impl<M: Mode> Client<M> {
             let map = client.map().run(options).await?;
             let options = Options::within(limit.left());
             let keyspace = client.keyspace;
-            let info = map.keyspaces.iter().find(|info| info.id == keyspace);
+            let info = map.keyspace_by_id(keyspace);
             let pool = info.ok_or(Detail::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied })?.pool;
             let spec = PinSpec::pools(PinLevel::Snapshot, vec![pool]);
             Snapshot::take(client, PinSpec { keyspace: Some(keyspace), holds_max: u32::MAX, ..spec }, options).await

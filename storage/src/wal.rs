@@ -32,7 +32,6 @@ pub use recover::inspect;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Generation, Incarnation, MemberId, ReplicaId, ShardId, StoreId};
 use std::cell::RefCell;
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;

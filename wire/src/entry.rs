@@ -442,7 +442,7 @@ impl<'b> EntryOperations<'b> {
     }
 }
 
-fn take<'b>(bytes: &mut &'b [u8], wanted: usize) -> Result<&'b [u8], WireError> {
+pub(crate) fn take<'b>(bytes: &mut &'b [u8], wanted: usize) -> Result<&'b [u8], WireError> {
     let left = bytes.len();
     bytes.split_off(..wanted).ok_or(WireError::Truncated { wanted, left })
 }

@@ -19,4 +19,4 @@ mod util;
 pub use transport::{frame, hello, protocol};
 pub use types::{address, ids, limits, range, status, value, version};
 pub use util::crc::{checksum, checksum_append};
-pub use util::{codec, packer, prefetch, splitmix};
+pub use util::{codec, hex, packer, prefetch, splitmix};

@@ -9,7 +9,7 @@ pub mod turn;
 pub mod validation;
 
 use crate::access::Right;
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::command::{Command, Invalid};
 use crate::entry::{OpKind, Operation, check_limit};
 use crate::ids::{ClientId, KeyspaceId, Position};
@@ -309,10 +309,7 @@ pub fn decode_bytes(r: &mut Reader) -> Result<Bytes, WireError> {
 }
 
 fn decode_flag(r: &mut Reader) -> Result<bool, WireError> {
-    match r.u8()? {
-        flag @ (0 | 1) => Ok(flag == 1),
-        got => Err(WireError::InvalidValue { what: "flag", got: got.into() }),
-    }
+    variant(r.u8()?, "flag")
 }
 
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceId, WireError> {

@@ -1,6 +1,7 @@
 //! Formatting for the messages of this crate and of kvctl.
 
 use std::fmt::Display;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The most stores or shards that one line names.
 const NAMES_MAX: usize = 16;
@@ -19,4 +20,9 @@ pub fn names(items: impl IntoIterator<Item: Display>) -> String {
         names.push(format!("and {more} more"));
     }
     names.join(" ")
+}
+
+/// Formats a time in ms since the Unix epoch as in RFC 3339, which ends with the year 9999.
+pub fn time_text(ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_000))).to_string()
 }

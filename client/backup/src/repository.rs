@@ -25,46 +25,22 @@ pub const FILE_BYTES_MAX: u64 = 256 << 20;
 const TRAILER_BYTES: usize = 66;
 
 /// The error for a file that is missing, corrupt, or not of the given key. Reading it again will not help.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Damaged(pub String);
 
-impl fmt::Display for Damaged {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Damaged {}
-
 /// The error for a backup in format 1 or 2.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "backup {0} is from release 0.1 or 0.2, which this kvctl cannot read; restore it with release 0.3 and back up that \
+     cluster, or remove it with `kvctl backup delete --force`"
+)]
 pub struct Outdated(pub BackupId);
 
-impl fmt::Display for Outdated {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "backup {} is from release 0.1 or 0.2, which this kvctl cannot read; restore it with release 0.3 and back \
-             up that cluster, or remove it with `kvctl backup delete --force`",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for Outdated {}
-
 /// The error for a location that has no space for a file.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; the location is full, so run `kvctl backup prune`, or enlarge it to 3 times the size of a backup")]
 pub struct Full(pub String);
-
-impl fmt::Display for Full {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let remedy = "run `kvctl backup prune`, or enlarge it to 3 times the size of a backup";
-        write!(f, "{}; the location is full, so {remedy}", self.0)
-    }
-}
-
-impl std::error::Error for Full {}
 
 /// Returns a [`Damaged`] error for the file or the keyspace `name`.
 pub fn damaged(name: &str, problem: impl fmt::Display) -> anyhow::Error {
@@ -84,7 +60,7 @@ pub(crate) fn too_large(name: &str) -> anyhow::Error {
 fn trailer(name: &str, body: &[u8]) -> String {
     let mut digest = digest::Context::new(&SHA256);
     [name.as_bytes(), b"\n", body].into_iter().for_each(|part| digest.update(part));
-    let digits: String = digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let digits = ringkv_wire::hex::encode(digest.finish().as_ref());
     format!("\n{digits}\n")
 }
 

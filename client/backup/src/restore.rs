@@ -99,16 +99,9 @@ impl Scope {
 }
 
 /// The error of a restore that has written nothing, because it does not fit the unfinished restore of its target.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Conflict(String);
-
-impl std::fmt::Display for Conflict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Conflict {}
 
 /// The result of one run of a restore.
 #[derive(Default)]

@@ -514,25 +514,32 @@ fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), Ad
 
 /// Sends one message and returns its reply.
 async fn exchange(socket: &mut Stream, kind: Kind, body: &[u8], deadline: Instant) -> io::Result<Message> {
-    let round_trip = async {
-        let mut request = Vec::new();
-        frame::encode(kind, 1, body, &mut request);
-        socket.send(&request).await?;
-        let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
-        let mut chunk = vec![0; 64 << 10];
-        loop {
-            match decoder.next().map_err(io::Error::other)? {
-                Some(message) if message.kind == Kind::Progress => continue,
-                Some(message) => return Ok(message),
-                None => {}
-            }
-            match socket.read(&mut chunk).await? {
-                0 => return Err(io::Error::other("the connection closed before the reply")),
-                n => decoder.feed(&chunk[..n]),
-            }
+    let mut request = Vec::new();
+    frame::encode(kind, 1, body, &mut request);
+    timeout_at(deadline, round_trip(socket, &request))
+        .await
+        .map_err(|_| io::Error::other("no reply arrived in time"))?
+}
+
+/// Sends the frames of one `request`, and waits for its reply without a time limit.
+///
+/// # Errors
+/// Fails if the connection ends first, or if the reply is malformed.
+pub async fn round_trip(socket: &mut Stream, request: &[u8]) -> io::Result<Message> {
+    socket.send(request).await?;
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+    let mut chunk = vec![0; 64 << 10];
+    loop {
+        match decoder.next().map_err(io::Error::other)? {
+            Some(message) if message.kind == Kind::Progress => continue,
+            Some(message) => return Ok(message),
+            None => {}
         }
-    };
-    timeout_at(deadline, round_trip).await.map_err(|_| io::Error::other("no reply arrived in time"))?
+        match socket.read(&mut chunk).await? {
+            0 => return Err(io::Error::other("the connection closed before the reply")),
+            n => decoder.feed(&chunk[..n]),
+        }
+    }
 }
 
 #[cfg(test)]

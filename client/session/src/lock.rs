@@ -4,8 +4,8 @@
 //! key, so each holder has a higher token than all earlier ones (Burrows, "The Chubby lock service", §2.4).
 //! A waiter first asks the shard's leader to queue it, with a [`Place`].
 
+use crate::scan::malformed_reply;
 use crate::scope::RingScope;
-use crate::watch::malformed;
 use crate::{Error, KeyRange, KeyspaceId, ShardId};
 use bytes::Bytes;
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
@@ -109,7 +109,7 @@ impl Place {
         if payload.is_empty() {
             return Ok(None);
         }
-        let QueueReply { place, may_proceed } = QueueReply::decode(payload).map_err(|_| malformed(shard))?;
+        let QueueReply { place, may_proceed } = QueueReply::decode(payload).map_err(|_| malformed_reply(shard))?;
         self.0 = place;
         Ok(Some(may_proceed))
     }

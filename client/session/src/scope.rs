@@ -23,7 +23,7 @@ pub(crate) struct RingScope {
 #[inline]
 pub(crate) fn check_right(map: &ClusterMap, keyspace: KeyspaceId, right: Right) -> Result<(), Error> {
     let Some([own]) = map.security.as_ref().map(|security| &security.tokens[..]) else { return Ok(()) };
-    match map.keyspaces.iter().find(|info| info.id == keyspace) {
+    match map.keyspace_by_id(keyspace) {
         Some(info) if !own.allows(right, Some(&info.name)) => {
             Err(Error::Forbidden(Box::new(Grant::keyspace(right, &info.name))))
         }
@@ -40,7 +40,7 @@ pub(crate) fn find_keyspace<'m>(
     if range.is_inverted() {
         return Err(Error::InvertedRange);
     }
-    let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace) else {
+    let Some(info) = map.keyspace_by_id(keyspace) else {
         return Err(match map.is_dropped(keyspace) {
             true => Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied },
             false => Error::NoKeyspace(keyspace.0.to_string()),

@@ -63,7 +63,7 @@ struct KeyState {
 
 /// The reads and the buffered writes of one run of a transaction's closure. Its memory is bounded by the limits of a
 /// transaction and by [`READ_BYTES_MAX`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Run {
     level: ReadLevel,
     keys: BTreeMap<(KeyspaceId, Bytes), KeyState>,
@@ -101,15 +101,7 @@ impl Run {
     pub fn new(default_level: ReadLevel) -> Run {
         Run {
             level: if default_level == ReadLevel::ReadIndex { default_level } else { ReadLevel::Linearizable },
-            keys: BTreeMap::new(),
-            ranges: Vec::new(),
-            scanned: Scanned::default(),
-            required: Vec::new(),
-            steps: Vec::new(),
-            items: 0,
-            bytes: 0,
-            read_bytes: 0,
-            refusal: None,
+            ..Run::default()
         }
     }
 

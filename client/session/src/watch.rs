@@ -16,7 +16,8 @@ pub use cursor::Cursor;
 
 use crate::Part;
 use crate::call::{Call, Command, QueryReply};
-use crate::error::{Advice, Cause, Error, Failure};
+use crate::error::{Advice, Error};
+use crate::scan::malformed_reply;
 use crate::scope::RingScope;
 use bytes::Bytes;
 use cursor::Position;
@@ -28,7 +29,6 @@ use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::ring::topology::ClusterMap;
-use ringkv_wire::status::{Outcome, Status};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -153,7 +153,7 @@ impl Watcher {
     pub fn of_part(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange, part: Part) -> Result<Watcher, Error> {
         let ring = RingScope::new(map, keyspace, &range)?.in_part(part);
         let ids = ring.shards(map);
-        let info = map.keyspaces.iter().find(|info| info.id == keyspace);
+        let info = map.keyspace_by_id(keyspace);
         let mut scope = Vec::new();
         range.encode(&mut scope);
         part.extend_scope(&mut scope);
@@ -258,14 +258,15 @@ impl Watcher {
         if reply.as_ref().is_ok_and(|reply| reply.payload.is_empty()) && !self.ring.children(shard).is_empty() {
             return self.on_split(at);
         }
-        let result = reply.and_then(|reply| match PollReply::decode(reply.payload).map_err(|_| malformed(shard))? {
-            PollReply::Changes(changes) => {
-                self.on_changes(at, &changes, reply.received_ns).map_err(|_| malformed(shard))
-            }
-            PollReply::Disabled => Err(Error::WatchDisabled(self.keyspace_name.clone())),
-            PollReply::Compacted => Err(Error::Compacted { shard }),
-            PollReply::UnknownPosition => Err(Error::WatchCursor("the cluster has never had its position")),
-        });
+        let result =
+            reply.and_then(|reply| match PollReply::decode(reply.payload).map_err(|_| malformed_reply(shard))? {
+                PollReply::Changes(changes) => {
+                    self.on_changes(at, &changes, reply.received_ns).map_err(|_| malformed_reply(shard))
+                }
+                PollReply::Disabled => Err(Error::WatchDisabled(self.keyspace_name.clone())),
+                PollReply::Compacted => Err(Error::Compacted { shard }),
+                PollReply::UnknownPosition => Err(Error::WatchCursor("the cluster has never had its position")),
+            });
         if let Err(error) = result {
             self.due.push(at);
             if !self.error.as_ref().is_some_and(is_final) {
@@ -392,11 +393,6 @@ impl Watcher {
 /// Returns whether `error` ends a watch.
 fn is_final(error: &Error) -> bool {
     error.advice() != Advice::Retry || matches!(error, Error::Closed { .. })
-}
-
-pub(crate) fn malformed(shard: ShardId) -> Error {
-    let failure = Failure::new(Outcome::NotApplied, Cause::Replied(Status::Malformed));
-    Error::Rejected(Box::new(Failure { shard: Some(shard), ..failure }))
 }
 
 fn decode_events(shard: ShardId, encoded: &Bytes) -> Result<Vec<Event>, WireError> {

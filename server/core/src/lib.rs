@@ -31,6 +31,7 @@ pub mod access;
 mod cluster;
 pub mod commit_time;
 pub mod conditions;
+mod counters;
 pub mod effects;
 pub mod eventual;
 mod integrity;

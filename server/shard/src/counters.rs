@@ -7,24 +7,10 @@ use std::collections::BTreeMap;
 /// Counters by name. Names are unique, and values never decrease while the store is open.
 pub type CounterMap = BTreeMap<&'static str, u64>;
 
-macro_rules! counters {
-    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// The counters that the event loop maintains. They never decrease.
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct StoreCounters {
-            $($(#[doc = $doc])* pub $name: u64,)*
-        }
+ringkv_core::counters! {
+    /// The counters that the event loop maintains. They never decrease.
+    StoreCounters:
 
-        impl StoreCounters {
-            /// Iterates over all counters as (field name, value).
-            pub fn named(&self) -> impl Iterator<Item = (&'static str, u64)> {
-                [$((stringify!($name), self.$name),)*].into_iter()
-            }
-        }
-    };
-}
-
-counters! {
     /// Keys read.
     reads,
     /// The part of `reads` that found its block neither in a memtable nor in the block cache.
@@ -246,6 +232,6 @@ mod tests {
         let raft = RaftCounters { elections_won: 2, ..RaftCounters::default() };
         let all = named(&store, &wal, [raft, raft].into_iter());
         assert_eq!((all["writes"], all["elections_won"]), (7, 4));
-        assert_eq!(all.len(), store.named().count() + wal.named().len() + raft.named().len());
+        assert_eq!(all.len(), store.named().count() + wal.named().len() + raft.named().count());
     }
 }

@@ -189,7 +189,7 @@ pub fn base_level(tables: &[TableMeta<'_>], options: &CompactionOptions) -> u8 {
 
 /// Returns the target size of `level`: the size of the last level, divided by [`FANOUT`] once per level of distance.
 fn level_target_bytes(level: u8, tables: &[TableMeta<'_>]) -> u64 {
-    let last: u64 = tables.iter().filter(|t| t.level == LAST_LEVEL).map(|t| t.bytes).sum();
+    let last = level_bytes(tables, LAST_LEVEL);
     (level..LAST_LEVEL).fold(last, |bytes, _| bytes / FANOUT)
 }
 

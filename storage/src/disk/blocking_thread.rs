@@ -2,7 +2,6 @@
 //!
 //! The thread keeps blocking disk calls off the executor's thread.
 
-use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -53,7 +53,6 @@ pub use testing::block_on;
 use state::State;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;

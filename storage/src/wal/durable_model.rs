@@ -97,7 +97,7 @@ impl DurableModel {
             seed: Seed::new(&store_identity),
             last: None,
             out_of_order: BTreeMap::new(),
-            assembler: Assembler::new(),
+            assembler: Assembler::default(),
             shards: BTreeMap::new(),
         }
     }
@@ -110,7 +110,7 @@ impl DurableModel {
             // The first observed batch, or a segment written by recovery, starts a new run of batch numbers.
             self.last = Some((batch.number - 1, batch.prev_chain));
             self.out_of_order.clear();
-            self.assembler = Assembler::new();
+            self.assembler = Assembler::default();
         }
         if self.last.is_some_and(|(last, _)| batch.number > last) {
             self.out_of_order.insert(batch.number, batch);

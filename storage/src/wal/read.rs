@@ -71,7 +71,7 @@ struct Reader<D: Disk> {
 impl<D: Disk> Reader<D> {
     /// Reads the entries of one span. Returns `None` if the span's segment was retired in the meantime.
     async fn read_span(&mut self, shard: ShardId, span: Span) -> Result<Option<Vec<Entry>>, StorageError> {
-        let mut assembler = Assembler::new();
+        let mut assembler = Assembler::default();
         let mut out: Vec<Entry> = Vec::new();
         let mut position = span.start;
         loop {

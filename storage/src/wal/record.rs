@@ -352,11 +352,13 @@ pub(crate) struct Assembler<P> {
     pending: Option<(BytesMut, P)>,
 }
 
-impl<P> Assembler<P> {
-    pub(crate) fn new() -> Assembler<P> {
+impl<P> Default for Assembler<P> {
+    fn default() -> Assembler<P> {
         Assembler { pending: None }
     }
+}
 
+impl<P> Assembler<P> {
     /// Adds the fragment found at `position`. After the last fragment, returns the entry and its start position.
     ///
     /// A first fragment discards any incomplete entry, whose append was interrupted. A fragment without a preceding

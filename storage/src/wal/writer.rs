@@ -18,7 +18,6 @@ use crate::disk::{Disk, DiskBuf};
 use crate::error::{DiskError, StorageError};
 use ringkv_wire::entry::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;

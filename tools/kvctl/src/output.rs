@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use comfy_table::{Row, Table, TableStyle};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-pub use ringkv_admin::text::{count, names};
+pub use ringkv_admin::text::{count, names, time_text};
 pub use ringkv_backup::line::{escaped, write_escaped};
 use ringkv_wire::ring::topology::ReplicaRole;
 use serde_json::json;

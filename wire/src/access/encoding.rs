@@ -1,11 +1,12 @@
 //! Serialization of the security section, which ends the cluster map (PROTOCOL.md §12.1).
 
-use super::{Grant, Right, Rotation, Security, TokenHash, TokenInfo, Trust};
-use crate::codec::{Put, Reader, WireError};
+use super::{Grant, Rotation, Security, TokenHash, TokenInfo, Trust};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::entry::check_limit;
 use crate::ids::NodeId;
 use crate::limits::{GRANTS_MAX, TOKENS_MAX, TRUST_BYTES_MAX};
-use crate::ring::encoding::{decode_list, decode_text, decode_variant, ensure, put_list, put_text};
+use crate::ring::encoding::{decode_list, decode_text, ensure, put_text};
+use crate::transaction::{encode_bytes, encode_list};
 
 const TOKEN_BYTES_MIN: usize = 53;
 const GRANT_BYTES_MIN: usize = 2;
@@ -19,10 +20,9 @@ impl Security {
     pub(crate) fn encode(security: Option<&Security>, out: &mut Vec<u8>) {
         let Some(security @ Security { tokens, trust, rotation }) = security else { return out.put_u8(UNSECURED) };
         out.put_u8(if security.is_extended() { EXTENDED } else { BASIC });
-        put_list(tokens, out, put_token);
+        encode_list(tokens, out, put_token);
         out.put_u64(trust.revision);
-        out.put_u32(trust.bytes.len() as u32);
-        out.put(&trust.bytes);
+        encode_bytes(&trust.bytes, out);
         if security.is_extended() {
             out.put_u64(trust.outdated_before);
             out.put_u64(rotation.map_or(u64::MAX, |rotation| rotation.eviction_epoch));
@@ -40,7 +40,8 @@ impl Security {
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Option<Security>, WireError> {
-        let layout = decode_variant(r, "security flag", [UNSECURED, BASIC, EXTENDED], u8::from)?;
+        let layout = r.u8()?;
+        ensure(layout <= EXTENDED, "security flag", layout.into())?;
         if layout == UNSECURED {
             return Ok(None);
         }
@@ -71,7 +72,7 @@ fn put_token(token: &TokenInfo, out: &mut Vec<u8>) {
     out.put_u64(token.created_ms);
     out.put_u64(token.expires_ms.unwrap_or(u64::MAX));
     put_text(&token.name, out);
-    put_list(&token.grants, out, |grant, out| {
+    encode_list(&token.grants, out, |grant, out| {
         out.put_u8(grant.right as u8);
         // No keyspace has the empty name, so that name can stand for the whole cluster.
         assert!(grant.keyspace.as_deref() != Some(""), "a grant names the empty keyspace");
@@ -95,7 +96,7 @@ fn decode_token(r: &mut Reader) -> Result<TokenInfo, WireError> {
 }
 
 fn decode_grant(r: &mut Reader) -> Result<Grant, WireError> {
-    let right = decode_variant(r, "right", Right::ALL, |right| right as u8)?;
+    let right = variant(r.u8()?, "right")?;
     Ok(Grant { right, keyspace: Some(decode_text(r, "keyspace name")?).filter(|name| !name.is_empty()) })
 }
 

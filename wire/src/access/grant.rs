@@ -1,12 +1,12 @@
 //! Rights, and the grants that give a right on one keyspace or on the whole cluster.
 
-use crate::limits::NAME_BYTES_MAX;
+use crate::limits::{NAME_BYTES_MAX, is_valid_name};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
 /// What a token may do. Each of the first four rights includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum Right {
     /// Reads status reports, metrics and plans, which contain no keys or values. It exists only for the whole cluster.
@@ -71,8 +71,7 @@ impl Grant {
         if matches!(self.right, Right::Monitor | Right::Join) {
             return Err(format!("the right `{right}` applies to the whole cluster; give it without a keyspace"));
         }
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        if !is_valid_name(name, NAME_BYTES_MAX) {
             return Err(format!(
                 "a keyspace's name has 1 to {NAME_BYTES_MAX} ASCII letters, digits, `_`, `-` and `.`; for all \
                  keyspaces, give `{right}` alone"

@@ -1,6 +1,6 @@
 //! The outcome of a command, which the write reply carries as the operation's output (PROTOCOL.md §6.1).
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::value::{Value, ttl_to_ms};
 use bytes::Bytes;
 use std::fmt;
@@ -92,7 +92,7 @@ pub struct Abort {
 }
 
 /// The cause of an [`Abort`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum AbortReason {
     /// A condition does not hold.
@@ -123,14 +123,7 @@ impl Abort {
     /// Fails on an unknown reason, or truncated or trailing bytes.
     pub fn decode(output: Bytes, version: u64) -> Result<Abort, WireError> {
         let mut r = Reader::new(output);
-        let reason = match r.u8()? {
-            1 => AbortReason::ConditionFailed,
-            2 => AbortReason::NotANumber,
-            3 => AbortReason::Overflow,
-            4 => AbortReason::ValueTooLarge,
-            5 => AbortReason::RangeChanged,
-            got => return Err(WireError::InvalidValue { what: "abort reason", got: u64::from(got) }),
-        };
+        let reason = variant(r.u8()?, "abort reason")?;
         let at = r.u16()?;
         let current = r.u64()?;
         r.finish()?;

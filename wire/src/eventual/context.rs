@@ -3,9 +3,9 @@
 use super::clock::VersionVector;
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
+use crate::hex;
 use crate::ids::{ClusterId, KeyspaceId};
 use crate::limits::CONTEXT_ACTORS_MAX;
-use bytes::Bytes;
 use std::fmt;
 use std::str::FromStr;
 use xxhash_rust::xxh3::xxh3_64;
@@ -97,7 +97,7 @@ impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
-        bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(&bytes))
     }
 }
 
@@ -105,10 +105,7 @@ impl FromStr for Context {
     type Err = ParseContextError;
 
     fn from_str(text: &str) -> Result<Context, ParseContextError> {
-        let digit = |byte: &u8| char::from(*byte).to_digit(16);
-        let byte = |pair: &[u8]| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8);
-        let bytes: Option<Bytes> = text.as_bytes().chunks(2).map(byte).collect();
-        let mut r = Reader::new(bytes.ok_or(ParseContextError)?);
+        let mut r = Reader::new(hex::decode(text).ok_or(ParseContextError)?.into());
         Context::decode(&mut r).and_then(|context| r.finish().map(|()| context)).map_err(|_| ParseContextError)
     }
 }

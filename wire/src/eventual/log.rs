@@ -4,7 +4,7 @@
 
 use super::clock::{Actor, VersionVector};
 use super::{decode_flag, varint};
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::ids::KeyspaceId;
 use crate::limits::OPERATIONS_MAX;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ pub const OBJECTS: KeyspaceId = KeyspaceId(1);
 pub const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 
 /// The stage of a replica's life.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, zerocopy::TryFromBytes)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum Phase {
@@ -98,12 +98,9 @@ impl ReplicaState {
 
     fn decode(r: &mut Reader) -> Result<ReplicaState, WireError> {
         let actor = Actor(r.u64()?);
-        let got = r.u8()?;
-        let phases = [Phase::Copying, Phase::CatchingUp, Phase::Established, Phase::Stopped];
-        let phase = phases.into_iter().find(|&phase| phase as u8 == got);
         Ok(ReplicaState {
             actor,
-            phase: phase.ok_or(WireError::InvalidValue { what: "phase", got: got.into() })?,
+            phase: variant(r.u8()?, "phase")?,
             has_lost_data: decode_flag(r, "loss flag")?,
             seen: VersionVector::decode(r)?,
             timestamp: varint::get(r)?,

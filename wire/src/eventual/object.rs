@@ -149,6 +149,15 @@ impl Object {
         values
     }
 
+    /// Returns the values that a read of this object alone returns. That of a counter is its sum in decimal.
+    pub fn resolved_values(&self) -> Vec<Bytes> {
+        match self.resolve {
+            Resolve::Siblings | Resolve::Set => self.values(),
+            Resolve::Lww => Vec::from_iter(self.winner().and_then(|item| item.value.clone())),
+            Resolve::Counter => vec![self.sum().to_string().into()],
+        }
+    }
+
     /// Returns the last writer's item: the one with the highest timestamp, and among those with the highest dot.
     #[inline]
     pub fn winner(&self) -> Option<&Item> {

@@ -1,9 +1,10 @@
 //! The first message in each direction of a link between two stores (PROTOCOL.md §6.14). It lets both check that the
 //! other is no copy of a data directory.
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::ids::{ReplicaId, ShardId, StoreId};
-use crate::ring::encoding::{decode_list, decode_variant, put_list};
+use crate::ring::encoding::decode_list;
+use crate::transaction::encode_list;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -98,7 +99,7 @@ impl History {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.reset_epoch);
         out.put_u64(self.position);
-        put_list(&self.boots, out, |boot, out| {
+        encode_list(&self.boots, out, |boot, out| {
             out.put_u32(boot.id);
             out.put_u64(boot.start);
         });
@@ -122,14 +123,14 @@ impl Greeting {
             .for_each(|field| out.put_u32(field));
         out.put(&[self.is_listed, self.is_waiting, self.awaits_reset, self.rollback.is_some()].map(u8::from));
         self.history.encode(out);
-        put_list(&self.seen, out, |(store, history), out| {
+        encode_list(&self.seen, out, |(store, history), out| {
             out.put_u32(store.node.0);
             out.put_u16(store.store);
             history.encode(out);
         });
         if let Some(Rollback { position, continued }) = &self.rollback {
             out.put_u64(*position);
-            put_list(continued, out, |(shard, replica), out| {
+            encode_list(continued, out, |(shard, replica), out| {
                 out.put_u32(shard.0);
                 out.put_u64(replica.0);
             });
@@ -147,7 +148,7 @@ impl Greeting {
         let receiver_address = r.u32()?;
         let running_boot = r.u32()?;
         let accepted_boot = r.u32()?;
-        let mut flag = || decode_variant(&mut r, "greeting flag", [false, true], u8::from);
+        let mut flag = || variant::<bool>(r.u8()?, "greeting flag");
         let is_listed = flag()?;
         let is_waiting = flag()?;
         let awaits_reset = flag()?;

@@ -1,9 +1,10 @@
 //! The heartbeat between two stores that share a shard (PROTOCOL.md §6.13). Raft's safety needs none of it.
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::entry::check_limit;
 use crate::ids::ShardId;
-use crate::ring::encoding::{decode_list, decode_variant, put_list};
+use crate::ring::encoding::decode_list;
+use crate::transaction::encode_list;
 use bytes::Bytes;
 
 /// The size of a padded link probe. It exceeds a jumbo frame, so it fails on every path with a wrong MTU.
@@ -12,7 +13,7 @@ pub const PADDED_PROBE_BYTES: usize = 10 << 10;
 pub const UNABLE_SHARDS_MAX: usize = 1024;
 
 /// How well a replica would lead its shard. The best priority comes first, and so is the smallest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum Priority {
     /// The replica has no problem.
@@ -84,7 +85,7 @@ impl StoreHeartbeat {
         out.put_u8(state.priority as u8);
         let flags = [self.is_link_stalled, self.is_behind, state.is_demoted, state.is_low_on_space, state.retains_log];
         out.put(&flags.map(u8::from));
-        put_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
+        encode_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
         out.put_u64(self.wall_ms);
         out.put_u64(self.position);
         self.commit_ns.into_iter().for_each(|ns| out.put_u64(ns));
@@ -95,14 +96,13 @@ impl StoreHeartbeat {
     /// # Errors
     /// Fails on a wrong length, an unknown priority, a flag above 1, or more than [`UNABLE_SHARDS_MAX`] shards.
     pub fn decode(body: Bytes) -> Result<StoreHeartbeat, WireError> {
-        use Priority::{Evicted, Fit, LowSpace, Slow, Unable};
         let mut r = Reader::new(body);
         let sent_ns = r.u64()?;
         let echo_ns = r.u64()?;
         let sync_ns = r.u64()?;
         let delay_ns = r.u64()?;
-        let priority = decode_variant(&mut r, "priority", [Fit, Slow, Evicted, LowSpace, Unable], |it| it as u8)?;
-        let mut flag = || decode_variant(&mut r, "heartbeat flag", [false, true], u8::from);
+        let priority = variant(r.u8()?, "priority")?;
+        let mut flag = || variant::<bool>(r.u8()?, "heartbeat flag");
         let is_link_stalled = flag()?;
         let is_behind = flag()?;
         let is_demoted = flag()?;

@@ -3,13 +3,13 @@
 //! Scan pages and long polls share this envelope, and with it the routing, the retries and the confirmation of reads.
 
 use crate::access::Right;
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::ids::{KeyspaceId, ShardId};
 use crate::msg::client::{ReadLevel, RequestHeader, StatusHeader};
 use bytes::Bytes;
 
 /// The type of a query's payload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum QueryKind {
     /// One page of a scan.
@@ -105,17 +105,7 @@ impl QueryRequest {
         let mut r = Reader::new(body);
         let header = RequestHeader::decode(&mut r)?;
         let code = r.u8()?;
-        let kind = match r.u8()? {
-            1 => QueryKind::Scan,
-            2 => QueryKind::Watch,
-            3 => QueryKind::Lock,
-            4 => QueryKind::Pin,
-            5 => QueryKind::PinnedScan,
-            6 => QueryKind::Transaction,
-            7 => QueryKind::Validate,
-            8 => QueryKind::Turn,
-            got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
-        };
+        let kind = variant(r.u8()?, "query kind")?;
         let keyspace = KeyspaceId(r.u32()?);
         let (level, min_index) = ReadLevel::decode(code, &mut r)?;
         Ok(QueryRequest {

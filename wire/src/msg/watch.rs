@@ -4,7 +4,7 @@
 //! key range from one record on, and the leader holds it until there are some.
 
 use crate::codec::{Put, Reader, WireError};
-use crate::entry::check_limit;
+use crate::entry::{check_limit, take};
 use crate::ids::KeyspaceId;
 use crate::limits::OPERATIONS_MAX;
 use crate::range::KeyRange;
@@ -349,11 +349,6 @@ impl WatchSetting {
             (since_epoch, retention_ms) => Ok(WatchSetting { since_epoch, retention_ms }),
         }
     }
-}
-
-fn take<'a>(bytes: &mut &'a [u8], wanted: usize) -> Result<&'a [u8], WireError> {
-    let left = bytes.len();
-    bytes.split_off(..wanted).ok_or(WireError::Truncated { wanted, left })
 }
 
 fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], WireError> {

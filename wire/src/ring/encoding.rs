@@ -2,7 +2,7 @@
 
 use crate::access::{NodeKey, Security, TokenInfo, Trust};
 use crate::address::Address;
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
@@ -10,9 +10,10 @@ use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION};
 use crate::ring::hash::Routing;
 use crate::ring::size_limits::SizeLimits;
 use crate::ring::topology::{
-    ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
-    ShardInfo, ShardState, StoreReset, WatchSetting,
+    ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo,
+    StoreReset, WatchSetting,
 };
+use crate::transaction::encode_list;
 use crate::version::FIRST_INDEX_MAX;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -92,11 +93,11 @@ impl ClusterMap {
         out.put_u64(self.first_index);
         self.last_backup_ms.into_iter().for_each(|ms| out.put_u64(ms));
         self.predecessor.into_iter().for_each(|cluster| out.put(&cluster.0));
-        put_list(&self.requests, out, |id, out| out.put_u64(*id));
-        put_list(&self.nodes, out, put_node);
-        put_list(&self.keyspaces, out, put_keyspace);
-        put_list(&self.pools, out, put_pool);
-        put_list(&self.shards, out, put_shard);
+        encode_list(&self.requests, out, |id, out| out.put_u64(*id));
+        encode_list(&self.nodes, out, put_node);
+        encode_list(&self.keyspaces, out, put_keyspace);
+        encode_list(&self.pools, out, put_pool);
+        encode_list(&self.shards, out, put_shard);
     }
 
     /// Decodes and validates a map, which must take up all of `bytes`. Memory use is bounded by the input size.
@@ -121,7 +122,7 @@ impl ClusterMap {
         let flags = r.u8()?;
         ensure(flags & !(PAUSED | HAS_BACKUP | HAS_PREDECESSOR) == 0, "map flags", flags.into())?;
         let paused = flags & PAUSED != 0;
-        let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
+        let auto_split = variant(r.u8()?, "split flag")?;
         let map = ClusterMap {
             version,
             cluster,
@@ -211,11 +212,6 @@ pub(crate) fn ensure(condition: bool, what: &'static str, got: u64) -> Result<()
     if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
 }
 
-pub(crate) fn put_list<T>(items: &[T], out: &mut Vec<u8>, put_item: impl Fn(&T, &mut Vec<u8>)) {
-    out.put_u32(items.len() as u32);
-    items.iter().for_each(|item| put_item(item, out));
-}
-
 pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
     assert!(text.len() <= NAME_BYTES_MAX, "name too long: {} bytes", text.len());
     out.put_u8(text.len() as u8);
@@ -236,7 +232,7 @@ fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
     put_text(&node.rack, out);
     put_text(&node.address.to_string(), out);
     put_text(&node.client_address.as_ref().map(Address::to_string).unwrap_or_default(), out);
-    put_list(&node.resets, out, |reset, out| {
+    encode_list(&node.resets, out, |reset, out| {
         out.put_u16(reset.store);
         out.put_u64(reset.epoch);
         out.put_u64(reset.token);
@@ -267,23 +263,12 @@ fn put_shard(shard: &ShardInfo, out: &mut Vec<u8>) {
     out.put_u32(shard.start.0);
     out.put_u64(shard.revision);
     out.put_u8(shard.state as u8);
-    put_list(&shard.replicas, out, |replica, out| {
+    encode_list(&shard.replicas, out, |replica, out| {
         out.put_u32(replica.store.node.0);
         out.put_u16(replica.store.store);
         out.put_u64(replica.id.0);
         out.put_u8(replica.role as u8);
     });
-}
-
-/// Reads one byte, and returns the variant that has this code.
-pub(crate) fn decode_variant<T: Copy, const N: usize>(
-    r: &mut Reader,
-    what: &'static str,
-    variants: [T; N],
-    code: impl Fn(T) -> u8,
-) -> Result<T, WireError> {
-    let got = r.u8()?;
-    variants.into_iter().find(|&variant| code(variant) == got).ok_or(WireError::InvalidValue { what, got: got.into() })
 }
 
 pub(crate) fn decode_list<T>(
@@ -297,16 +282,14 @@ pub(crate) fn decode_list<T>(
 }
 
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
-    let states = [NodeState::Active, NodeState::Draining, NodeState::Dead, NodeState::Replaced, NodeState::Evicted];
     let decode_reset = |r: &mut Reader| Ok(StoreReset { store: r.u16()?, epoch: r.u64()?, token: r.u64()? });
     let id = NodeId(r.u32()?);
     let incarnation = Incarnation(r.u64()?);
     let code = r.u8()?;
-    let state = states.into_iter().find(|&state| state as u8 == code & !(LEADERS_OFF | HAS_KEY | META_ONLY));
     Ok(NodeInfo {
         id,
         incarnation,
-        state: state.ok_or(WireError::InvalidValue { what: "node state", got: code.into() })?,
+        state: variant(code & !(LEADERS_OFF | HAS_KEY | META_ONLY), "node state")?,
         leaders_evicted: code & LEADERS_OFF != 0,
         meta_only: code & META_ONLY != 0,
         weight: r.u16()?,
@@ -349,23 +332,21 @@ fn decode_pool(r: &mut Reader) -> Result<PoolInfo, WireError> {
 }
 
 fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
-    let states = [ShardState::New, ShardState::Moving, ShardState::Settled, ShardState::Splitting, ShardState::Forming];
     Ok(ShardInfo {
         id: ShardId(r.u32()?),
         generation: Generation(r.u32()?),
         start: Position(r.u32()?),
         revision: r.u64()?,
-        state: decode_variant(r, "shard state", states, |state| state as u8)?,
+        state: variant(r.u8()?, "shard state")?,
         replicas: decode_list(r, "replicas", REPLICA_BYTES, decode_replica)?,
     })
 }
 
 fn decode_replica(r: &mut Reader) -> Result<ReplicaInfo, WireError> {
-    let roles = [ReplicaRole::Staying, ReplicaRole::Joining, ReplicaRole::Leaving, ReplicaRole::Survivor];
     Ok(ReplicaInfo {
         store: StoreId { node: NodeId(r.u32()?), store: r.u16()? },
         id: ReplicaId(r.u64()?),
-        role: decode_variant(r, "replica role", roles, |role| role as u8)?,
+        role: variant(r.u8()?, "replica role")?,
     })
 }
 

@@ -41,7 +41,7 @@ pub struct NodeInfo {
 }
 
 /// Whether a node should host replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum NodeState {
     /// The node hosts its share of the replicas. It may be down for a short time.

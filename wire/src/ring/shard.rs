@@ -23,7 +23,7 @@ pub struct ShardInfo {
 }
 
 /// Whether a shard's Raft group has reached the shard's revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum ShardState {
     /// The shard was just created. A store starts its replica with all listed replicas as voters.
@@ -50,7 +50,7 @@ pub struct ReplicaInfo {
 }
 
 /// A replica's part in a move. All replicas of a shard that is not moving are `Staying`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum ReplicaRole {
     /// The replica votes before and after the move.

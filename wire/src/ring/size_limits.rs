@@ -1,10 +1,11 @@
 //! The size limits of keyspaces, which are the last part of the cluster map (PROTOCOL.md §6.3).
 
-use super::encoding::{decode_list, decode_text, ensure, put_list, put_text};
+use super::encoding::{decode_list, decode_text, ensure, put_text};
 use super::topology::ClusterMap;
 use crate::access::{Right, TokenInfo};
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::KeyspaceId;
+use crate::transaction::encode_list;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The lowest size limit, bytes.
@@ -38,11 +39,11 @@ impl SizeLimits {
     /// Appends the limits to `out`, or nothing if there are none.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         if !self.bytes.is_empty() {
-            put_list(&Vec::from_iter(&self.bytes), out, |&(name, &bytes), out| {
+            encode_list(&Vec::from_iter(&self.bytes), out, |&(name, &bytes), out| {
                 put_text(name, out);
                 out.put_u64(bytes);
             });
-            put_list(&Vec::from_iter(&self.full), out, |id, out| out.put_u32(id.0));
+            encode_list(&Vec::from_iter(&self.full), out, |id, out| out.put_u32(id.0));
         }
     }
 

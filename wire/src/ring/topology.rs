@@ -419,7 +419,7 @@ impl ClusterMap {
         for shard in self.shards.on_node(node).filter(|shard| shard.state == ShardState::Moving) {
             for new in shard.replicas.iter().filter(|it| it.role == ReplicaRole::Joining && it.store.node == node) {
                 receivers.insert(new.store);
-                senders.extend(shard.replicas.iter().filter(|it| it.role != ReplicaRole::Joining).map(|it| it.store));
+                senders.extend(shard.previous().map(|it| it.store));
                 has_eventual |= self.eventual_pool(shard.id).is_some();
             }
         }

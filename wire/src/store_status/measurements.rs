@@ -69,7 +69,6 @@ pub struct HotKey {
 impl HotKey {
     /// Returns the first 64 bytes of the key.
     pub fn prefix(&self) -> Vec<u8> {
-        let byte = |digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
-        self.key_hex.as_bytes().chunks_exact(2).map_while(byte).collect()
+        crate::hex::decode(&self.key_hex).unwrap_or_default()
     }
 }

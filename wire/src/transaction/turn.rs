@@ -3,12 +3,11 @@
 //! The reply is a [`QueueReply`](crate::msg::lock::QueueReply).
 
 use super::{decode_bytes, decode_flag, decode_list, encode_bytes, encode_list};
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::entry::check_limit;
 use crate::limits;
 use crate::msg::watch::POLL_WAIT_MS;
 use crate::range::KeyRange;
-use crate::ring::encoding::decode_variant;
 use bytes::Bytes;
 
 /// The most keys of one reservation: those of two runs.
@@ -17,7 +16,8 @@ pub const KEYS_MAX: usize = 2 * limits::TRANSACTION_ITEMS_MAX;
 pub const RANGES_MAX: usize = 2 * limits::TRANSACTION_RANGES_MAX;
 
 /// The action of a [`Reservation`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, zerocopy::TryFromBytes)]
+#[repr(u8)]
 pub enum TurnStep {
     /// Waits until the owner is the first, and then holds the keys.
     #[default]
@@ -74,7 +74,7 @@ impl Reservation {
     pub fn decode(payload: Bytes) -> Result<Reservation, WireError> {
         let mut r = Reader::new(payload);
         let request = Reservation {
-            step: decode_variant(&mut r, "turn step", [TurnStep::Take, TurnStep::Wait, TurnStep::End], |it| it as u8)?,
+            step: variant(r.u8()?, "turn step")?,
             writes: decode_flag(&mut r)?,
             is_alone: decode_flag(&mut r)?,
             owner: r.u64()?,

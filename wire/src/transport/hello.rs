@@ -2,14 +2,14 @@
 
 use crate::access::Token;
 use crate::address::Address;
-use crate::codec::{WireError, check_zeros};
+use crate::codec::{WireError, check_zeros, variant};
 use crate::entry::check_crc;
 use crate::ids::{ClientId, ClusterId, NodeId, StoreId};
 use crate::protocol::{SUPPORTED, Versions, negotiate};
 use crate::ring::topology::ClusterMap;
 use std::fmt;
 use zerocopy::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, TryFromBytes, Unaligned};
 
 /// Size of a hello, in bytes.
 pub const HELLO_BYTES: usize = 128;
@@ -19,7 +19,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"RKVH");
 pub const ANY_STORE: u16 = 0xffff;
 
 /// The type of endpoint that sends a hello.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, TryFromBytes)]
 #[repr(u8)]
 pub enum Role {
     /// A client.
@@ -31,7 +31,7 @@ pub enum Role {
 }
 
 /// The purpose of a connection between two stores. Separate links keep payload from delaying heartbeats and votes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, TryFromBytes)]
 #[repr(u8)]
 pub enum Link {
     /// Raft messages other than appends: heartbeats, votes and acknowledgments.
@@ -43,7 +43,7 @@ pub enum Link {
 }
 
 /// The result of the handshake, reported by the accepting side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, TryFromBytes)]
 #[repr(u8)]
 pub enum HandshakeStatus {
     /// No result: this is the hello of the connecting side.
@@ -257,36 +257,9 @@ impl Hello {
         Ok(Hello {
             versions,
             cluster: ClusterId(layout.cluster),
-            role: match layout.role {
-                1 => Role::Client,
-                2 => Role::Store,
-                3 => Role::Admin,
-                got => return Err(WireError::InvalidValue { what: "role", got: u64::from(got) }),
-            },
-            status: match layout.status {
-                0 => HandshakeStatus::None,
-                1 => HandshakeStatus::Accepted,
-                2 => HandshakeStatus::UnsupportedVersion,
-                3 => HandshakeStatus::WrongCluster,
-                4 => HandshakeStatus::WrongStore,
-                5 => HandshakeStatus::Removed,
-                6 => HandshakeStatus::NoCluster,
-                7 => HandshakeStatus::Busy,
-                8 => HandshakeStatus::Starting,
-                9 => HandshakeStatus::NoToken,
-                10 => HandshakeStatus::BadToken,
-                11 => HandshakeStatus::ExpiredToken,
-                12 => HandshakeStatus::NewToken,
-                13 => HandshakeStatus::NotANode,
-                14 => HandshakeStatus::Outdated,
-                got => return Err(WireError::InvalidValue { what: "handshake status", got: u64::from(got) }),
-            },
-            link: match layout.link {
-                0 => Link::Control,
-                1 => Link::Bulk,
-                2 => Link::Append,
-                got => return Err(WireError::InvalidValue { what: "link", got: u64::from(got) }),
-            },
+            role: variant(layout.role, "role")?,
+            status: variant(layout.status, "handshake status")?,
+            link: variant(layout.link, "link")?,
             from: StoreId { node: NodeId(layout.from_node.get()), store: layout.from_store.get() },
             target: StoreId { node: NodeId(layout.target_node.get()), store: layout.target_store.get() },
             client: ClientId(layout.client),

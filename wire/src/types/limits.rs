@@ -90,3 +90,9 @@ pub const CLOCK_SKEW_MS_MAX: u64 = 2_000;
 pub const CANCELS_MAX: usize = 64;
 /// Number of cancellation markers of one key beyond which a write adds none.
 pub const MARKERS_MAX: usize = 4096;
+
+/// Returns whether `name` has 1 to `bytes_max` ASCII letters, digits, `_`, `-` and `.`.
+pub fn is_valid_name(name: &str, bytes_max: usize) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
+    (1..=bytes_max).contains(&name.len()) && name.bytes().all(is_allowed)
+}

@@ -1,6 +1,6 @@
 //! Ranges of keys, for scans and watches.
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::entry::check_limit;
 use crate::limits::KEY_BYTES_MAX;
 use crate::ring::hash::Routing;
@@ -91,11 +91,8 @@ impl KeyRange {
             r.take(bytes)
         };
         let start = take(r)?;
-        let end = match r.u8()? {
-            0 => None,
-            1 => Some(take(r)?),
-            got => return Err(WireError::InvalidValue { what: "range end flag", got: u64::from(got) }),
-        };
+        let has_end: bool = variant(r.u8()?, "range end flag")?;
+        let end = has_end.then(|| take(r)).transpose()?;
         let range = KeyRange { start, end };
         if range.is_inverted() { Err(WireError::InvalidValue { what: "range order", got: 0 }) } else { Ok(range) }
     }

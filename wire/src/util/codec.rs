@@ -1,7 +1,7 @@
 //! Encoding primitives: a bounds-checked reader for untrusted input, a little-endian writer, and the decode error.
 
 use bytes::{Buf, Bytes};
-use zerocopy::{FromBytes, Immutable, KnownLayout};
+use zerocopy::{FromBytes, Immutable, KnownLayout, TryFromBytes};
 
 /// The reason why input could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +69,18 @@ pub enum WireError {
         /// The position of the error in its line, starting at 1.
         column: usize,
     },
+}
+
+impl WireError {
+    /// Returns [`WireError::InvalidValue`] for the field `what`.
+    pub fn invalid(what: &'static str, got: impl Into<u64>) -> WireError {
+        WireError::InvalidValue { what, got: got.into() }
+    }
+}
+
+/// Returns the variant of a `repr(u8)` enum that has the discriminant `code`, or the `bool` for 0 or 1.
+pub(crate) fn variant<T: TryFromBytes>(code: u8, what: &'static str) -> Result<T, WireError> {
+    T::try_read_from_bytes(&[code]).map_err(|_| WireError::invalid(what, code))
 }
 
 /// Appends the JSON text of `message` to `out`.

@@ -1,19 +1,16 @@
 //! The checks of a secured cluster: coming expiries, unusable files, and what an eviction has left.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use ringkv_wire::access::TokenInfo;
 use ringkv_wire::store_status::host::{Certificates, Expiries};
 
 use super::Subject;
 use super::finding::Severity::{Error, Note, Warning};
 use super::finding::{Check, Findings, Reporter};
+use crate::text::time_text;
 use crate::{ClusterMap, NodeId};
 
 /// The time before the end of a certificate from which an outage is imminent.
 const ERROR_S: u64 = 3600;
-/// The last second that RFC 3339 can express.
-const TIME_MAX_S: u64 = 253_402_300_799;
 
 /// `tokens` are those that the caller may see.
 pub fn check(map: &ClusterMap, subjects: &[Subject], tokens: &[TokenInfo], findings: &mut Findings) {
@@ -55,8 +52,7 @@ fn expiry(node: NodeId, own: &Certificates, tokens: &[&TokenInfo], now_s: u64, m
 }
 
 fn describe(what: &str, expiry_s: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_secs(expiry_s.min(TIME_MAX_S));
-    format!("{what} expires at {}", humantime::format_rfc3339_seconds(time))
+    format!("{what} expires at {}", time_text(expiry_s.saturating_mul(1000)))
 }
 
 fn trust(node: NodeId, own: &Certificates, tokens: &[&TokenInfo], mut out: Reporter<'_>) {

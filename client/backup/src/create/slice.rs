@@ -11,7 +11,6 @@
 //! - A slice that is read anew shares no layer with an earlier backup, and so inherits no damage.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use anyhow::ensure;
 use bytes::Bytes;
@@ -34,16 +33,9 @@ const CHANGE_BYTES: usize = 160;
 const SORTED_SEGMENTS: usize = 8;
 
 /// The error of a change log that may lack a write. The slice is then read in full, for this reason.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.cause())]
 pub struct Doubt(pub Reading);
-
-impl fmt::Display for Doubt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.cause())
-    }
-}
-
-impl std::error::Error for Doubt {}
 
 /// One attempt at a slice.
 pub struct SliceWriter<'a> {

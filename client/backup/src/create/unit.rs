@@ -1,7 +1,6 @@
 //! Writes one unit from the best source that serves it.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,16 +20,9 @@ use crate::verify::verify_slice;
 const PINS_MAX: usize = 10;
 
 /// The error of a source that cannot serve a unit. Another source may.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Unavailable(pub String);
-
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Unavailable {}
 
 /// The cluster that a backup reads.
 pub trait Source: Send + Sync {

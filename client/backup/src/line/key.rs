@@ -9,6 +9,7 @@ use anyhow::{Context, bail};
 use foundationdb_tuple::{PackResult, TupleDepth, TupleUnpack, pack};
 use ringkv::key::Uuid;
 use ringkv::{Bytes, IntoBytes, KeyRange};
+use ringkv_wire::hex;
 use serde_json::{Value, json};
 
 use super::write_escaped;
@@ -101,13 +102,10 @@ fn is_printable(text: &str) -> bool {
 /// Reverses [`write_escaped`]. An unknown escape is an error.
 pub fn unescape(mut text: &[u8]) -> anyhow::Result<Bytes> {
     let mut bytes = Vec::new();
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
     loop {
         let (byte, rest) = match text {
             [] => return Ok(bytes.into()),
-            [b'\\', b'x', high, low, rest @ ..] if let Some((high, low)) = digit(high).zip(digit(low)) => {
-                ((high * 16 + low) as u8, rest)
-            }
+            [b'\\', b'x', high, low, rest @ ..] if let Some(byte) = hex::byte(*high, *low) => (byte, rest),
             [b'\\', b't', rest @ ..] => (b'\t', rest),
             [b'\\', b'n', rest @ ..] => (b'\n', rest),
             [b'\\', b'r', rest @ ..] => (b'\r', rest),

@@ -5,7 +5,7 @@
 use super::cursor::{malformed_reply, successor};
 use super::{MergedPage, PAGE_BYTES, Page, Row, ScanError, ScanSpec, ScanToken, token};
 use crate::scope::find_keyspace;
-use crate::{Error, EventualReply, KeyspaceId, Object, PageRead, Part, Resolve, ShardId, StoreId};
+use crate::{Error, EventualReply, KeyspaceId, Object, PageRead, Part, ShardId, StoreId};
 use bytes::Bytes;
 use ringkv_wire::eventual::object::ObjectKey;
 use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
@@ -159,12 +159,7 @@ impl EventualScan {
     }
 
     fn values(&self, object: &Object) -> Vec<Bytes> {
-        match object.resolve {
-            _ if self.spec.keys_only => vec![Bytes::new()],
-            Resolve::Siblings | Resolve::Set => object.values(),
-            Resolve::Lww => Vec::from_iter(object.winner().and_then(|item| item.value.clone())),
-            Resolve::Counter => vec![object.sum().to_string().into()],
-        }
+        if self.spec.keys_only { vec![Bytes::new()] } else { object.resolved_values() }
     }
 }
 

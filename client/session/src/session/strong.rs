@@ -78,7 +78,7 @@ impl KeyQueue {
 }
 
 /// The session's routing, queueing and retry state for one shard.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ShardState {
     pub id: ShardId,
     pub generation: Generation,
@@ -123,30 +123,7 @@ pub(crate) struct ShardState {
 impl ShardState {
     /// Returns the state of a shard whose replicas are not known yet.
     pub fn new(id: ShardId) -> ShardState {
-        ShardState {
-            id,
-            generation: Generation::default(),
-            replicas: Vec::new(),
-            target: StoreId::default(),
-            reads: KeyQueue::default(),
-            writes: KeyQueue::default(),
-            stale: Default::default(),
-            ranked_replicas: Vec::new(),
-            seen_index: SeenIndex::default(),
-            large_value_bytes: 0,
-            writes_conn: None,
-            sequences: Sequences::new(),
-            clock: LogClock::default(),
-            failures: 0,
-            redirects: 0,
-            ready_ns: 0,
-            retry_ns: 0,
-            changed_ns: 0,
-            ancestors: Vec::new(),
-            removed: true,
-            is_eventual: false,
-            active: false,
-        }
+        ShardState { id, removed: true, ..ShardState::default() }
     }
 
     /// Adds this shard, whose index is `s`, to the `active` list unless it is already there.
@@ -217,6 +194,7 @@ pub(super) fn contradicts_wall_clock(now: Now, time_ms: u64) -> bool {
 }
 
 /// The state of all shards, with the keys that wait to be sent. `shards[s]` is the shard with the index `s`.
+#[derive(Default)]
 pub(super) struct Shards {
     /// Every shard that a call has used. An index stays valid across maps, unlike a position in the map's list. A
     /// removed shard keeps its sequence numbers, so they never repeat if a later pool has the same ID.
@@ -245,22 +223,7 @@ pub(super) struct Shards {
 
 impl Shards {
     pub fn new(rack: String) -> Shards {
-        Shards {
-            states: Vec::new(),
-            index_of_id: BTreeMap::new(),
-            slots: Vec::new(),
-            map: None,
-            group: Arc::default(),
-            rack,
-            finder: ShardLocator::default(),
-            active: Vec::new(),
-            parked: Parked::default(),
-            batch_conns: Vec::new(),
-            coalesce_deadline_ns: u64::MAX,
-            unrouted: Vec::new(),
-            locked: LockedKeys::default(),
-            doubts_wall_clock: false,
-        }
+        Shards { rack, coalesce_deadline_ns: u64::MAX, ..Shards::default() }
     }
 
     pub fn queued_keys(&self) -> usize {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::{Cause, Failure, Outcome, Status};
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::hash::Routing;

@@ -187,24 +187,10 @@ pub struct Coordinated {
     pub now_ms: u64,
 }
 
-macro_rules! counters {
-    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// Event counts of all eventual replicas and of the hints of a store.
-        #[derive(Clone, Copy, Debug, Default)]
-        pub struct Counters {
-            $($(#[doc = $doc])* pub $name: u64,)*
-        }
+crate::counters! {
+    /// Event counts of all eventual replicas and of the hints of a store.
+    Counters:
 
-        impl Counters {
-            /// Iterates over all counters as (field name, value).
-            pub fn named(&self) -> impl Iterator<Item = (&'static str, u64)> {
-                [$((stringify!($name), self.$name),)*].into_iter()
-            }
-        }
-    };
-}
-
-counters! {
     /// Keys read as the coordinator.
     eventual_reads,
     /// Those of them that were served on arrival, without a step.

@@ -52,26 +52,12 @@ pub struct RaftStatus {
     pub last_index: u64,
     /// Index of the last entry that is durable on this replica.
     pub durable_index: u64,
-    /// Index of the last compacted entry.
-    pub compacted_index: u64,
-    /// Log index of the active configuration.
-    pub config_index: u64,
     /// Log time of the last entry, in ms.
     pub log_time_ms: u64,
-    /// Boot time, in ns, at which the lease expires; 0 if there is no lease.
-    pub lease_until_ns: u64,
-    /// Boot time, in ns, at which this replica became leader; 0 if it is not the leader.
-    pub leader_since_ns: u64,
     /// Whether the replica leads, and serves no reads until the first entry of its term commits.
     pub awaits_first_commit: bool,
     /// Encoded size of the entries after the commit index.
     pub uncommitted_bytes: usize,
-    /// Encoded size of the entries in memory.
-    pub memory_bytes: usize,
-    /// Number of reads waiting for ReadIndex confirmation.
-    pub pending_reads: usize,
-    /// Target of the leadership transfer in progress, if any.
-    pub transfer_to: Option<MemberId>,
     /// The followers and learners. Empty unless this replica is the leader.
     pub peers: Vec<PeerStatus>,
 }
@@ -94,16 +80,9 @@ impl Raft {
             commit: self.commit,
             last_index: self.log.last_index(),
             durable_index: self.unstable.durable_index(),
-            compacted_index: self.log.compacted().0,
-            config_index: self.active_config().0,
             log_time_ms: self.log.log_time_ms(),
-            lease_until_ns: self.leader_state.lease_until_ns,
-            leader_since_ns: self.leader_state.since_ns,
             awaits_first_commit: self.commit < self.leader_state.term_start,
             uncommitted_bytes: self.uncommitted_bytes,
-            memory_bytes: self.log.bytes(),
-            pending_reads: self.leader_state.reads.len(),
-            transfer_to: self.leader_state.transfer.map(|transfer| transfer.to),
             peers: peers.collect(),
         }
     }

@@ -55,7 +55,7 @@ pub enum ApplyDecision {
 const EXPIRY_BUCKET_MS: u64 = 4_096;
 
 /// The session table of one shard.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Sessions {
     budget_bytes: usize,
     bytes: usize,
@@ -89,17 +89,7 @@ pub struct Seal {
 impl Sessions {
     /// Creates an empty table. `budget_bytes` is the limit for [`Sessions::has_room`].
     pub fn new(budget_bytes: usize) -> Sessions {
-        Sessions {
-            budget_bytes,
-            bytes: 0,
-            charged: Shares::default(),
-            log_time_ms: 0,
-            clients: BTreeMap::new(),
-            expiry_buckets: BTreeMap::new(),
-            change_logs: ChangeLogs::default(),
-            seal: None,
-            encoded_bytes_max: Cell::new(0),
-        }
+        Sessions { budget_bytes, ..Sessions::default() }
     }
 
     /// Decides whether the leader should propose an operation. `log_time_ms` is the log time that it would stamp now.

@@ -57,7 +57,7 @@ impl View {
             failed_stores: status.details.failed_stores.iter().collect(),
             phi: status.phi,
         };
-        let counters = named_counters(gossip.counters().named().into_iter().chain([("socket_errors", socket_errors)]));
+        let counters = named_counters(gossip.counters().named().chain([("socket_errors", socket_errors)]));
         View(GossipView { stopped: None, nodes: gossip.nodes(now).map(node).collect(), counters })
     }
 

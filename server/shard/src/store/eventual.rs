@@ -119,6 +119,7 @@ pub(super) enum EventualTaskResult {
 }
 
 /// The state that a store's eventual replicas and its hints share.
+#[derive(Default)]
 pub(super) struct Eventual {
     /// The output of the current step. It is empty between steps, apart from the counters.
     effects: Effects<Token>,
@@ -147,16 +148,8 @@ impl Eventual {
     pub(super) fn new(has_observer: bool) -> Eventual {
         Eventual {
             effects: Effects { coordinated: has_observer.then(Vec::new), ..Effects::default() },
-            dirty: BTreeSet::new(),
-            queues: Queues::default(),
-            scratch: Vec::new(),
-            keys: ObjectKeys::default(),
-            request_bytes: Shares::default(),
-            open_writes: 0,
-            keys_read: 0,
-            transfers: 0,
             next_tick_ns: u64::MAX,
-            is_stopped: false,
+            ..Eventual::default()
         }
     }
 

@@ -1,6 +1,5 @@
 //! Test helpers: minimal executors that need no runtime.
 
-use std::future::Future;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 

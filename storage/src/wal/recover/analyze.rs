@@ -92,7 +92,7 @@ pub(super) async fn analyze<D: Disk>(
 ) -> Result<Analysis<D::File>, StorageError> {
     let headers = list_segments::read_headers(source, files).await?;
     let chain = list_segments::live_segments(&headers);
-    let mut scanner = Scanner::new();
+    let mut scanner = Scanner::default();
     let mut scanned = Vec::new();
     for (at, (sequence, header)) in chain.iter().enumerate() {
         let mut reader = source.open(*sequence).await?;

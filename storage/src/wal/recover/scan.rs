@@ -33,6 +33,7 @@ pub(super) struct AcceptedBatch {
 pub(super) type EntryWithBatch = (Entry, u64);
 
 /// The state built from the batches accepted so far.
+#[derive(Default)]
 pub(super) struct Scanner {
     pub(super) metadata: LogMetadata,
     pub(super) entries: BTreeMap<ShardId, Vec<EntryWithBatch>>,
@@ -51,20 +52,6 @@ pub(super) struct Scanner {
 }
 
 impl Scanner {
-    pub(super) fn new() -> Scanner {
-        Scanner {
-            metadata: LogMetadata::default(),
-            entries: BTreeMap::new(),
-            accepted: Vec::new(),
-            batches: 0,
-            synced: 0,
-            oldest: 0,
-            removed_shards: Vec::new(),
-            expects_end_marker: false,
-            assembler: Assembler::new(),
-        }
-    }
-
     /// Returns the number of the last accepted batch, or 0 if there is none.
     pub(super) fn last_batch(&self) -> u64 {
         self.accepted.last().map_or(0, |accepted| accepted.number)

@@ -185,9 +185,8 @@ impl View<'_> {
 /// Returns the values that a read of this object alone would return.
 fn values_json(object: &Object) -> Vec<Value> {
     match object.resolve {
-        Resolve::Siblings | Resolve::Set => object.values().iter().map(|value| bytes_json(value)).collect(),
-        Resolve::Lww => Vec::from_iter(object.winner().and_then(|item| item.value.as_deref()).map(bytes_json)),
         Resolve::Counter => vec![i64::try_from(object.sum()).map_or(json!(object.sum().to_string()), Value::from)],
+        _ => object.resolved_values().iter().map(|value| bytes_json(value)).collect(),
     }
 }
 

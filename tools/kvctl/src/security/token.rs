@@ -4,7 +4,6 @@ mod recover;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -17,7 +16,7 @@ use serde_json::json;
 
 use super::tls::{Chains, repin};
 use crate::manage::cluster::parse_millis;
-use crate::output::{or_dash, print_result, table};
+use crate::output::{or_dash, print_result, table, time_text};
 use crate::{ClusterArgs, refused};
 
 #[derive(Debug, Subcommand)]
@@ -173,9 +172,4 @@ async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
     }
     print_result(args, json!({"tokens": objects}), rows.trim_fmt());
     Ok(())
-}
-
-/// Formats a time in ms since the Unix epoch as in RFC 3339, which ends with the year 9999.
-fn time_text(ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_000))).to_string()
 }

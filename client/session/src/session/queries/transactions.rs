@@ -46,7 +46,7 @@ pub(in crate::session) struct OpenTransactions {
 
 /// Returns the pool and the position of the coordinator.
 fn home_of(map: &ClusterMap, transaction: &Transaction) -> Option<(u8, Position)> {
-    let info = map.keyspaces.iter().find(|info| info.id == transaction.home_keyspace())?;
+    let info = map.keyspace_by_id(transaction.home_keyspace())?;
     Some((info.pool, transaction.home(info.routing)))
 }
 

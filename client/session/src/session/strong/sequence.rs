@@ -17,11 +17,13 @@ pub(crate) struct Sequences {
     identity_seq: u64,
 }
 
-impl Sequences {
-    pub fn new() -> Sequences {
+impl Default for Sequences {
+    fn default() -> Sequences {
         Sequences { first_open_seq: 1, finished: VecDeque::new(), identity_seq: 1 }
     }
+}
 
+impl Sequences {
     /// Opens and returns the next sequence number.
     pub fn allocate(&mut self) -> u64 {
         self.finished.push_back(false);
@@ -132,7 +134,7 @@ mod tests {
 
     #[test]
     fn first_open_seq_is_the_lowest_unfinished() {
-        let mut s = Sequences::new();
+        let mut s = Sequences::default();
         assert_eq!(s.first_open_seq(), 1);
         assert_eq!([s.allocate(), s.allocate(), s.allocate()], [1, 2, 3]);
         s.finish(2);

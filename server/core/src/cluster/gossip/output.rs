@@ -43,64 +43,41 @@ pub struct NodeStatus<'a> {
     pub phi: Option<f64>,
 }
 
-/// Event counts since the node started. No counter ever decreases.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+crate::counters! {
+    /// Event counts since the node started. No counter ever decreases.
+    Counters:
+
     /// Rounds run.
-    pub rounds: u64,
+    rounds,
     /// Times that a round was more than one interval late, because this node was paused or overloaded.
-    pub pauses: u64,
+    pauses,
     /// Datagrams sent.
-    pub datagrams_sent: u64,
+    datagrams_sent,
     /// Payload bytes sent, without UDP and IP headers.
-    pub bytes_sent: u64,
+    bytes_sent,
     /// Datagrams received, including those dropped.
-    pub datagrams_received: u64,
+    datagrams_received,
     /// Datagrams dropped because they end within the header or a record.
-    pub dropped_truncated: u64,
+    dropped_truncated,
     /// Datagrams dropped because they exceed 1,200 bytes.
-    pub dropped_oversized: u64,
+    dropped_oversized,
     /// Datagrams dropped for a wrong magic number, version, CRC or field. A datagram that was cut after its header
     /// fails the CRC check.
-    pub dropped_corrupt: u64,
+    dropped_corrupt,
     /// Datagrams dropped because they belong to another cluster.
-    pub dropped_wrong_cluster: u64,
+    dropped_wrong_cluster,
     /// Datagrams dropped because they are for another node, which had this address before.
-    pub dropped_wrong_node: u64,
+    dropped_wrong_node,
     /// Datagrams dropped because the sender is not a member.
-    pub dropped_unknown_sender: u64,
+    dropped_unknown_sender,
     /// Datagrams dropped as duplicates, as too old, or as sent before the sender's last restart.
-    pub dropped_stale: u64,
+    dropped_stale,
     /// Suspicions that this node raised as a monitor.
-    pub suspicions_raised: u64,
+    suspicions_raised,
     /// Suspicions of this node that it refuted. A steady rise indicates a bad link or an overloaded node.
-    pub suspicions_refuted: u64,
+    suspicions_refuted,
     /// Times that this node declared a member down.
-    pub nodes_declared_down: u64,
+    nodes_declared_down,
     /// Received digests that differed from this node's records.
-    pub digest_mismatches: u64,
-}
-
-impl Counters {
-    /// Returns every counter as a (field name, value) pair.
-    pub fn named(&self) -> [(&'static str, u64); 16] {
-        [
-            ("rounds", self.rounds),
-            ("pauses", self.pauses),
-            ("datagrams_sent", self.datagrams_sent),
-            ("bytes_sent", self.bytes_sent),
-            ("datagrams_received", self.datagrams_received),
-            ("dropped_truncated", self.dropped_truncated),
-            ("dropped_oversized", self.dropped_oversized),
-            ("dropped_corrupt", self.dropped_corrupt),
-            ("dropped_wrong_cluster", self.dropped_wrong_cluster),
-            ("dropped_wrong_node", self.dropped_wrong_node),
-            ("dropped_unknown_sender", self.dropped_unknown_sender),
-            ("dropped_stale", self.dropped_stale),
-            ("suspicions_raised", self.suspicions_raised),
-            ("suspicions_refuted", self.suspicions_refuted),
-            ("nodes_declared_down", self.nodes_declared_down),
-            ("digest_mismatches", self.digest_mismatches),
-        ]
-    }
+    digest_mismatches,
 }

@@ -85,10 +85,10 @@ fn unusable_datagrams_are_counted_and_change_nothing() {
         ("dropped_stale", edited(|d| d.sequence = 36)),
         ("dropped_stale", edited(|d| d.sender.boot = 1)),
     ] {
-        let before = gossip.counters().named();
+        let before = Vec::from_iter(gossip.counters().named());
         let mut out = Output::default();
         gossip.receive(at(0), &bytes, &mut out);
-        let changed: Vec<_> = gossip.counters().named().into_iter().filter(|c| !before.contains(c)).collect();
+        let changed: Vec<_> = gossip.counters().named().filter(|c| !before.contains(c)).collect();
         assert_eq!(changed.iter().map(|c| c.0).collect::<Vec<_>>(), ["datagrams_received", counter]);
         assert!(out.events.is_empty() && out.datagrams.is_empty(), "{counter}: {out:?}");
     }

@@ -11,7 +11,7 @@ use super::splits::SMALL_POOL_BITS;
 use availability::Availability;
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX};
+use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX, is_valid_name};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
@@ -88,8 +88,7 @@ fn refuse_watch<T>(name: &str) -> Result<T, Refusal> {
 }
 
 fn check_name(name: &str) -> Result<(), Refusal> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+    if !is_valid_name(name, NAME_BYTES_MAX) {
         return refuse(format!("invalid keyspace name {name:?}: use 1 to 255 ASCII letters, digits, `_`, `-` and `.`"));
     }
     Ok(())

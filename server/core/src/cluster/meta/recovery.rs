@@ -13,7 +13,7 @@
 
 use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};
-use super::replicas::has_majority;
+use super::replicas::can_heal;
 use super::tokens::eviction::{self, Risks, Sender};
 use crate::recovery::online::{self, Outage};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
@@ -107,10 +107,7 @@ impl Loss<'_> {
         let mut suspects = BTreeSet::new();
         for shard in map.shards.iter().filter(|shard| shard.id != ShardId::META) {
             let survives = |replica: &ReplicaInfo| self.survives(map, shard, replica);
-            let is_safe = match map.eventual_pool(shard.id) {
-                Some(_) => shard.previous().any(survives),
-                None => has_majority(shard.previous(), survives) && has_majority(shard.wanted(), survives),
-            };
+            let is_safe = can_heal(map, shard, survives);
             // A forming child gets its data from its parent, so it needs more than its own majority.
             let has_suspect_parent = map.parent_of(shard.id).is_some_and(|parent| suspects.contains(&parent));
             if !is_safe || (shard.state == ShardState::Forming && has_suspect_parent) {

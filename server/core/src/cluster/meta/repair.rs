@@ -3,7 +3,7 @@
 use super::health::{Health, Reports};
 use super::invariants;
 use super::moves::meta_group;
-use super::replicas::has_majority;
+use super::replicas::{can_heal, has_majority};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::{
@@ -114,10 +114,7 @@ fn may_reset(map: &ClusterMap, reports: &Reports, health: &Health, now: Now, sto
     has_gain
         && repairable.all(|shard| {
             let is_intact = |it: &ReplicaInfo| !map.is_lost(it) && !health.is_damaged(shard, it) && has_served(it);
-            match map.eventual_pool(shard.id) {
-                Some(_) => shard.previous().any(is_intact),
-                None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
-            }
+            can_heal(map, shard, is_intact)
         })
 }
 

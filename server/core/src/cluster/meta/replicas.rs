@@ -33,3 +33,11 @@ pub(super) fn has_majority<'a>(
 ) -> bool {
     replicas.clone().filter(|replica| is_counted(replica)).count() > replicas.count() / 2
 }
+
+/// Returns whether `shard` can rebuild its other replicas from those for which `works` holds.
+pub(super) fn can_heal(map: &ClusterMap, shard: &ShardInfo, works: impl Fn(&ReplicaInfo) -> bool) -> bool {
+    match map.eventual_pool(shard.id) {
+        Some(_) => shard.previous().any(works),
+        None => has_majority(shard.previous(), &works) && has_majority(shard.wanted(), &works),
+    }
+}

@@ -6,7 +6,7 @@ use super::refusal::{Refusal, refuse};
 use crate::access::required_grant;
 use ringkv_wire::access::{Grant, Right, Security, TokenHash, TokenInfo};
 use ringkv_wire::ids::NodeId;
-use ringkv_wire::limits::{GRANTS_MAX, TOKENS_MAX, TTL_MS_MAX};
+use ringkv_wire::limits::{GRANTS_MAX, TOKENS_MAX, TTL_MS_MAX, is_valid_name};
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::sync::Arc;
@@ -75,8 +75,7 @@ pub(super) fn create(
     wall_ms: u64,
 ) -> Result<String, Refusal> {
     let Security { tokens, trust, .. } = security_mut(map)?;
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+    if !is_valid_name(name, NAME_BYTES_MAX) {
         return refuse(format!(
             "a token's name must have 1 to {NAME_BYTES_MAX} ASCII letters, digits, `_`, `-` and `.`"
         ));

@@ -72,11 +72,11 @@ impl Disks {
         planned.disk.map_or(UNLIMITED_BYTES, room) - planned.added_bytes.get()
     }
 
-    /// Returns the room of `node` once all moves have ended. It is negative if the node is then above `mark`.
-    pub fn final_room(&self, node: usize, mark: Watermark) -> i128 {
+    /// Returns the room of `node` once all moves have ended. It is negative above the high watermark.
+    pub fn final_room(&self, node: usize) -> i128 {
         let planned = &self.nodes[node];
         let leaving_bytes = planned.disk.map_or(0, |disk| disk.leaving_bytes);
-        self.room(node, mark) + i128::from(leaving_bytes) + planned.removed_bytes.get()
+        self.room(node, Watermark::High) + i128::from(leaving_bytes) + planned.removed_bytes.get()
     }
 
     /// Counts a copy to `node`. Negative `bytes` undo that.

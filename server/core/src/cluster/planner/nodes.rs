@@ -3,7 +3,6 @@
 use super::budget::Budget;
 use super::disks::Disks;
 use super::{Node, NodeState, Pool, Replica, Shard};
-use crate::space::Watermark;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::placement::Ring;
 use std::borrow::Cow;
@@ -50,7 +49,7 @@ impl<'a> Nodes<'a> {
 
     /// Returns the open nodes that the moves planned so far leave above the high watermark.
     pub fn crowded(&self) -> impl Iterator<Item = usize> {
-        (0..self.list.len()).filter(|&node| self.open[node] && self.disks.final_room(node, Watermark::High) < 0)
+        (0..self.list.len()).filter(|&node| self.open[node] && self.disks.final_room(node) < 0)
     }
 
     #[inline]

@@ -24,7 +24,7 @@ pub fn respect_watermarks(nodes: &Nodes, targets: &mut [Target]) {
     if crowded.len() == nodes.open.iter().filter(|&&is_open| is_open).count() {
         return;
     }
-    crowded.sort_by_key(|&node| nodes.disks.final_room(node, Watermark::High));
+    crowded.sort_by_key(|&node| nodes.disks.final_room(node));
     for node in crowded.into_iter().take_while(|_| nodes.budget.admits()) {
         unload(nodes, targets, node);
     }
@@ -56,7 +56,7 @@ fn unload(nodes: &Nodes, targets: &mut [Target], node: usize) {
     }
     items.sort_unstable_by_key(|&item| Reverse(item));
     for Item { pool, shard, .. } in items {
-        if nodes.disks.final_room(node, Watermark::High) >= 0 || !nodes.budget.admits() {
+        if nodes.disks.final_room(node) >= 0 || !nodes.budget.admits() {
             return;
         }
         let target = &mut targets[pool];

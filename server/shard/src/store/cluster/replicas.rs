@@ -84,7 +84,7 @@ impl ReconcileHandler<'_> {
             self.spawn_change(shard, async move { ReplicaTaskResult::TreeDropped(shard, drop_tree.await) });
         }
         // A new replica starts only once its record is durable, because its votes and entries depend on that record.
-        let hints = map.pools.iter().any(|pool| pool.eventual.is_some()).then_some(ShardId::HINTS);
+        let hints = map.has_eventual_pool().then_some(ShardId::HINTS);
         let shards = map.shards_on(self.env.config.id).map(|info| info.id).chain(hints);
         let missing: Vec<ShardId> = shards.filter(|&shard| self.shards.tree(shard).is_none()).collect();
         for &shard in &missing {

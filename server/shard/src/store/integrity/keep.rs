@@ -204,7 +204,7 @@ fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
         if map.is_dropped(id) {
             return;
         }
-        let name = map.keyspaces.iter().find(|keyspace| keyspace.id == id).map(|keyspace| &keyspace.name);
+        let name = map.keyspace_by_id(id).map(|keyspace| &keyspace.name);
         let line = json!({
             "index": entry.index, "time_ms": entry.log_time_ms, "kind": write.kind, "keyspace": name, "row": write.row,
             "conditional": is_conditional,

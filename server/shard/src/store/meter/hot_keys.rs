@@ -187,7 +187,7 @@ impl HotKeys {
         let describe = |tracked: &&Tracked| HotKey {
             keyspace: tracked.keyspace,
             shard: tracked.shard,
-            key_hex: tracked.prefix.iter().map(|byte| format!("{byte:02x}")).collect(),
+            key_hex: ringkv_wire::hex::encode(&tracked.prefix),
             key_bytes: tracked.key_bytes,
             reads_per_s: rate(tracked.weights[Access::Read as usize]),
             writes_per_s: rate(tracked.weights[Access::Write as usize]),

@@ -28,7 +28,7 @@ impl Probes {
     /// Finds one key for each shard of the keyspace `default`, by routing candidates until all shards are covered.
     pub fn new(map: &ClusterMap) -> anyhow::Result<Probes> {
         let keyspace = map.keyspace("default").context("keyspace `default` does not exist")?;
-        let wanted = map.serving_shards().filter(|shard| shard.id.pool() == keyspace.pool).count();
+        let wanted = map.shard_count(keyspace.pool);
         let mut keys = BTreeMap::new();
         for key in (0..KEY_ATTEMPTS_MAX).map(|number| format!("probe/{number}")) {
             keys.extend(map.shard_of(keyspace.id, key.as_bytes()).map(|shard| (shard.id, key)));

@@ -2,26 +2,25 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use ringkv::ReadLevel;
-use ringkv_net::Dialer;
+use ringkv_net::admin::round_trip;
+use ringkv_net::{Dialer, Stream};
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::request as eventual;
-use ringkv_wire::frame::{self, Decoder, Kind, Message};
+use ringkv_wire::frame::{self, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
-use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, EXPIRY_DEFAULT_MS, KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
+use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, EXPIRY_DEFAULT_MS, KEY_BYTES_MAX};
 use ringkv_wire::msg::client::{
     ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, decode_read_reply, decode_write_reply,
 };
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, ShardInfo};
 use ringkv_wire::status::Status;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// One key, and the identity under which it is written. A store applies a repeated strong write only once.
@@ -105,18 +104,18 @@ impl<'m> Target<'m> {
 
     /// Sends `call` to `store` once, on a new connection. The handshake may take half of `limit`, and the reply all.
     pub async fn send(&self, store: StoreId, call: &Call, limit: Duration) -> Result<Reply, NoReply> {
-        let socket = self.connect(store, limit / 2).await.map_err(|cause| NoReply { was_sent: false, cause })?;
-        let reply = timeout(limit, exchange(socket, self.encode(call, limit))).await;
-        let reply = reply.unwrap_or_else(|_| bail!("no reply within {limit:?}"));
-        reply.and_then(decode).map_err(|cause| NoReply { was_sent: true, cause })
+        let mut socket = self.connect(store, limit / 2).await.map_err(|cause| NoReply { was_sent: false, cause })?;
+        let reply = timeout(limit, round_trip(&mut socket, &self.encode(call, limit))).await;
+        let reply = reply.map_err(|_| anyhow!("no reply within {limit:?}"));
+        reply.and_then(|message| decode(message?)).map_err(|cause| NoReply { was_sent: true, cause })
     }
 
-    async fn connect(&self, store: StoreId, limit: Duration) -> anyhow::Result<TcpStream> {
+    async fn connect(&self, store: StoreId, limit: Duration) -> anyhow::Result<Stream> {
         let address = self.map.client_address(store).context("the map lacks the store")?;
         let hello = Hello { cluster: self.map.cluster, ..Hello::client(self.client, store) };
         let (socket, reply) = Dialer::new(limit).dial(address, hello).await?;
         ensure!(reply.status == HandshakeStatus::Accepted, "{}", reply.status);
-        Ok(socket.into_parts().0)
+        Ok(socket)
     }
 
     fn encode(&self, call: &Call, limit: Duration) -> Vec<u8> {
@@ -150,23 +149,6 @@ impl<'m> Target<'m> {
         };
         frame::encode(kind, 1, &body, &mut request);
         request
-    }
-}
-
-async fn exchange(mut socket: TcpStream, request: Vec<u8>) -> anyhow::Result<Message> {
-    socket.write_all(&request).await?;
-    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
-    let mut buffer = vec![0; 16 << 10];
-    loop {
-        match decoder.next()? {
-            Some(message) if message.kind == Kind::Progress => {}
-            Some(message) => return Ok(message),
-            None => {
-                let length = socket.read(&mut buffer).await?;
-                ensure!(length > 0, "the connection closed before the reply");
-                decoder.feed(&buffer[..length]);
-            }
-        }
     }
 }
 

@@ -25,11 +25,7 @@ const VALUES_MAX: usize = 100;
 
 /// Returns the values that a read of `object` returns.
 fn values(object: Option<&Object>) -> Vec<Bytes> {
-    object.map_or(Vec::new(), |object| match object.resolve {
-        Resolve::Siblings | Resolve::Set => object.values(),
-        Resolve::Lww => Vec::from_iter(object.winner().and_then(|item| item.value.clone())),
-        Resolve::Counter => vec![object.sum().to_string().into()],
-    })
+    object.map_or(Vec::new(), Object::resolved_values)
 }
 
 impl Console<'_> {

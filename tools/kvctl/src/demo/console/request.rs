@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringkv::ReadLevel;
 use ringkv::eventual::Resolve;
+use ringkv_wire::hex;
 use ringkv_wire::ids::NodeId;
 use serde::Deserialize;
 
@@ -120,14 +121,10 @@ impl Request {
 fn unescape(text: &str) -> Bytes {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
     while let Some(&first) = rest.first() {
         let (byte, length) = match rest {
             [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', b'x', high, low, ..] => match digit(high).zip(digit(low)) {
-                Some((high, low)) => ((high * 16 + low) as u8, 4),
-                None => (first, 1),
-            },
+            [b'\\', b'x', high, low, ..] if let Some(byte) = hex::byte(*high, *low) => (byte, 4),
             _ => (first, 1),
         };
         bytes.push(byte);

@@ -1,7 +1,6 @@
 //! Tells the operator what a recovery may lose.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
 
 use ringkv_admin::restores::PROGRESS;
 use ringkv_core::recovery::Plan;
@@ -10,10 +9,8 @@ use ringkv_wire::msg::recovery::{Fate, RecoveryReport};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo};
 use serde_json::{Value, json};
 
-use crate::output::{names, or_dash, table};
+use crate::output::{names, or_dash, table, time_text};
 
-/// The latest time that can be printed, which is the end of the year 9999, ms.
-const TIME_MAX_MS: u64 = 253_402_300_799_000;
 /// The last line of a report that the operator has not accepted.
 pub const PROPOSED: &str = "Nothing was changed. Make sure that the lost nodes stay stopped, then add --accept-loss.";
 
@@ -58,8 +55,7 @@ struct Losses {
 
 impl Losses {
     fn writes_after(&self) -> Option<String> {
-        let time = |ms: u64| SystemTime::UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MAX_MS));
-        self.complete_until_ms.map(|ms| humantime::format_rfc3339_seconds(time(ms)).to_string())
+        self.complete_until_ms.map(time_text)
     }
 }
 

@@ -6,7 +6,7 @@
 use super::security_mut;
 use crate::cluster::meta::health::{Health, Reports};
 use crate::cluster::meta::refusal::{Refusal, refuse};
-use crate::cluster::meta::replicas::has_majority;
+use crate::cluster::meta::replicas::can_heal;
 use ringkv_wire::access::{Right, Rotation, Security, TokenHash, TokenInfo, Trust};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::limits::TRUST_BYTES_MAX;
@@ -116,10 +116,7 @@ fn check_majorities(
         let node = it.store.node;
         !goes(node) && !map.is_expelled(node) && !map.is_lost(it) && !health.silent.contains(&node)
     };
-    let survives = |shard: &ShardInfo| match map.eventual_pool(shard.id) {
-        Some(_) => shard.previous().any(works),
-        None => has_majority(shard.previous(), works) && has_majority(shard.wanted(), works),
-    };
+    let survives = |shard: &ShardInfo| can_heal(map, shard, works);
     let affected = map.shards.iter().filter(|shard| shard.stores().any(|store| goes(store.node)));
     let stopped: Vec<ShardId> = affected.filter(|shard| !survives(shard)).map(|shard| shard.id).collect();
     if stopped.contains(&ShardId::META) {

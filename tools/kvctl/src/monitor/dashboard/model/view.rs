@@ -165,7 +165,7 @@ impl View<'_> {
         let describe = |(_, reports): (f64, Vec<&store_status::HotKey>)| {
             let key = reports.first()?;
             Some(HotKey {
-                keyspace: self.survey.map.keyspaces.iter().find(|info| info.id == key.keyspace)?.name.clone(),
+                keyspace: self.survey.map.keyspace_by_id(key.keyspace)?.name.clone(),
                 key: Text::from_prefix(&key.prefix(), key.key_bytes),
                 shard: key.shard.to_string(),
                 rates: reports

@@ -147,7 +147,7 @@ impl QueryHandler<'_> {
         state.check_keyspace(&self.env.map, poll.epoch, poll.keyspace).map_err(Obstacle::Rejected)?;
         let logs = state.replica.change_logs();
         let log = logs.get(poll.keyspace);
-        let wanted = self.env.map.keyspaces.iter().find(|info| info.id == poll.keyspace).and_then(|info| info.watch);
+        let wanted = self.env.map.keyspace_by_id(poll.keyspace).and_then(|info| info.watch);
         let is_log_behind = self.env.map.epoch > logs.epoch()
             && wanted.map(|setting| setting.since_epoch) != log.map(|log| log.setting.since_epoch);
         // A running watch does not wait for the client's newer map, because its log is right for its cursor.
