@@ -81,6 +81,8 @@ host_up() {
     ip -n hub link set "$1" master hub up
     ip -n "$1" addr add "$2/24" dev eth0
     ip -n "$1" link set eth0 up
+    # With segmentation offload, a filter would see several packets as one.
+    [ "${scenario:-}" != lasting ] || ip -n "$1" link set eth0 gso_max_segs 1
     ip -n "$1" link set lo up
 }
 

@@ -48,9 +48,9 @@ memory = "256MiB"
 memtable_mib = $memtable_mib
 segment_mib = 4
 wal_retention_mib = $wal_retention_mib
-[gossip]
-interval_ms = 100
 TOML
+    # Outages are measured with the default timers.
+    [ "$scenario" = lasting ] || printf '%s\n' '[gossip]' 'interval_ms = 100' >>"$dir/h$1.toml"
 }
 
 # node_install HOST DIRECTORY: selects the programs with which the host's node starts from now on.

@@ -13,6 +13,9 @@ check_names() {
     for name in ${selected_faults//,/ }; do
         [[ $known == *" $name "* ]] || die "unknown fault $name; see --help"
     done
+    for name in ${cases//,/ }; do
+        [[ " ${all_cases[*]} " == *" $name "* ]] || die "unknown case $name; see --help"
+    done
     [ -n "${scenarios//[, ]/}" ] || die "--scenario needs a name; see --help"
     for name in ${scenarios//,/ }; do
         [[ $all_scenarios == *" $name "* ]] || die "unknown scenario $name; see --help"
@@ -31,7 +34,7 @@ generate_plan() {
     random_between 0 99 # Discard the first number, which is similar for adjacent seeds.
     random_of glommio epoll; io_backend=$REPLY
     random_of xfs ext4; fs=$REPLY
-    random_of 1 2; stores=$REPLY
+    random_of 1 2; stores=${requested_stores:-$REPLY}
     random_of 1 4 16; memtable_mib=$REPLY
     random_of 4 32; wal_retention_mib=$REPLY
     # With 3 s, the longer faults make nodes dead, and the nodes then return during their evacuation.
@@ -63,7 +66,10 @@ plan_membership() {
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
             move_rate=576KiB # The moves then last for most of the faults.
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
-        lasting | rollout | full | starve | upgrade) nodes=3 hosts=3 ;;
+        lasting)
+            nodes=${requested_nodes:-3} hosts=$nodes replace_after=10m
+            [ "$lasting_case" != wrong-address ] || hosts=$((nodes + 1)) ;;
+        rollout | full | starve | upgrade) nodes=3 hosts=3 ;;
         reboot) nodes=3 hosts=3 stores=1 wal_retention_mib=4 ;;
         resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;

@@ -66,11 +66,12 @@ check_processes() {
 # run_round NUMBER: runs the round of `scenario` and `round_seed`. Sets `result` to `passed`, `failed`, or `missed` for
 # a resize round that found nothing but in which no kill hit a move.
 run_round() {
-    local started=$SECONDS panics
-    begin_round "$scenario-$round_seed"
-    [ -n "$json" ] || say "$scenario round $1: seed $round_seed: $nodes nodes, stores $stores, replicas $replicas," \
+    local started=$SECONDS panics name=${lasting_case:-$scenario} steps=run_under_load
+    [ "$scenario" != lasting ] || steps=run_case
+    begin_round "$name-$round_seed"
+    [ -n "$json" ] || say "$name round $1: seed $round_seed: $nodes nodes, stores $stores, replicas $replicas," \
         "$io_backend, ${disks:+$fs, }memtables $memtable_mib MiB, replace after $replace_after"
-    ! bin=$load_bin cluster_up || run_under_load
+    ! bin=$load_bin cluster_up || "$steps"
     cluster_down
     if panics=$(cd "$dir" && grep -l -E 'panicked at|a panic in thread' ./*.log); then
         record "finding: a panic in $(xargs <<<"$panics")"
@@ -112,6 +113,7 @@ report_round() {
         return
     fi
     say "$(cat "$dir/events.txt")"
+    [ "$scenario" != lasting ] || return 0
     say "$(jq -r '"    \(.operations) operations: \(.acknowledged) acknowledged, \(.failed) failed, "
         + "\(.unknown) unknown; longest gap \(.longest_gap_ms | round) ms, "
         + "within a shard \(.longest_shard_gap_ms | round) ms"' <<<"$stats")"
@@ -144,7 +146,7 @@ run_rounds() {
         run_round $((count[passed] + count[failed] + 1))
         count[$result]=$((count[$result] + 1)) round_seed=$((round_seed + 1))
     done
-    say "chaos: $scenario: ${count[passed]} of $rounds rounds passed, ${count[failed]} failed," \
+    say "chaos: ${lasting_case:-$scenario}: ${count[passed]} of $rounds rounds passed, ${count[failed]} failed," \
         "${count[missed]} not counted; $((SECONDS - started)) s"
     [ "${count[passed]}" = "$rounds" ]
 }

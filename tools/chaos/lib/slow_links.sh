@@ -1,10 +1,12 @@
 # The slow-link check: large values on a network that limits every host to 100 Mbit/s. Sourced by `run`.
 
-# shape HOST DEVICE: limits the traffic that leaves HOST through DEVICE. The queue is a plain FIFO.
+# shape HOST DEVICE RATE: limits the traffic that leaves HOST through DEVICE. The queue is a plain FIFO.
 shape() {
-    in_net "$1" tc qdisc add dev "$2" root handle 1: htb default 1 &&
-        in_net "$1" tc class add dev "$2" parent 1: classid 1:1 htb rate 100mbit quantum 60000
+    [[ $(in_net "$1" tc qdisc show dev "$2") == *htb* ]] ||
+        in_net "$1" tc qdisc add dev "$2" root handle 1: htb default 1
+    in_net "$1" tc class replace dev "$2" parent 1: classid 1:1 htb rate "$3" quantum 60000
 }
+shape_link() { shape "$1" eth0 "$2" && shape hub "$1" "$2"; }
 
 # Prints the bytes that the nodes have sent.
 sent_bytes() {
@@ -51,7 +53,7 @@ run_slow_links() {
     # Leader balancing also increases the terms. It waits 10 s between two transfers of a shard.
     sleep 12
     for host in client $(seq -f 'h%g' 1 3); do
-        shape "$host" eth0 && shape hub "$host" || skip "cannot limit the bandwidth with tc and htb"
+        shape_link "$host" 100mbit || skip "cannot limit the bandwidth with tc and htb"
     done
     check_transfer "one value of 4 MiB" $((4 * mib)) put_random $((4 * mib)) || result=1
     check_transfer "one value of 16 MiB" $((16 * mib)) put_random $((16 * mib)) || result=1
