@@ -19,6 +19,10 @@ pub trait Peers {
     fn health(&self, store: StoreId) -> LinkHealth;
     /// Returns whether gossip has declared `node` down.
     fn is_suspected(&self, node: NodeId) -> bool;
+    /// Returns whether the links to `store` have been stalled for the replacement delay.
+    fn is_lost(&self, _store: StoreId) -> bool {
+        false
+    }
 }
 
 /// What the store's disk can still take.

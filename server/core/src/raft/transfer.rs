@@ -45,10 +45,14 @@ impl Raft {
         self.send(to, PeerBody::TimeoutNow, out);
     }
 
-    /// Aborts the transfer if its deadline has passed.
+    /// Repeats `TimeoutNow` with each heartbeat, and aborts the transfer if its deadline has passed.
     pub(super) fn tick_transfer(&mut self, out: &mut Effects) {
         let Some(transfer) = self.leader_state.transfer else { return };
         if self.now.boot_ns < transfer.deadline_ns {
+            // A target that has just started ignores the message, and the writes would wait until the deadline.
+            if transfer.timeout_now_sent && self.now.boot_ns >= self.leader_state.heartbeat_due_ns {
+                self.send(transfer.to, PeerBody::TimeoutNow, out);
+            }
             return;
         }
         self.leader_state.transfer = None;

@@ -51,6 +51,8 @@ pub(super) struct Env {
     pub(super) is_fit: bool,
     /// The peers that were not.
     pub(super) unfit_peers: BTreeSet<StoreId>,
+    /// The peers whose links have been stalled for the replacement delay.
+    pub(super) lost_peers: Vec<StoreId>,
     pub(super) memory: Memory,
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
     pub(super) failed: Option<StorageError>,

@@ -207,6 +207,7 @@ async fn try_open(
         clock,
         commit_time: Default::default(),
         is_fit: true,
+        lost_peers: Vec::new(),
         unfit_peers: Default::default(),
         stop_by_ns: None,
         reset_token,

@@ -186,7 +186,7 @@ impl Checker {
             return;
         }
         drop(promise);
-        match find_failure(completion) {
+        match find_failure(completion, self.has_wrong_clocks()) {
             Some(failure) => {
                 self.report_broken_promise(&format!("{} fails on {client:?}: {failure}", call.description))
             }
@@ -217,7 +217,7 @@ fn kind_of(command: &Command) -> String {
 }
 
 /// Describes the first part of a call that the cluster has not answered.
-fn find_failure(completion: &Completion) -> Option<String> {
+fn find_failure(completion: &Completion, has_wrong_clocks: bool) -> Option<String> {
     let errors: Vec<&Error> = match completion {
         Completion::Eventual(Ok(reply)) if reply.dot.is_some() && reply.copies < reply.quorum => {
             return Some(format!("{} reports {} of {} copies", reply.store, reply.copies, reply.quorum));
@@ -228,15 +228,20 @@ fn find_failure(completion: &Completion) -> Option<String> {
         Completion::Eventual(Err(error)) | Completion::Query(Err(error)) | Completion::Map(Err(error)) => vec![error],
         _ => Vec::new(),
     };
-    errors.into_iter().find(|error| !is_answer(error)).map(Error::to_string)
+    errors.into_iter().find(|error| !is_answer(error, has_wrong_clocks)).map(Error::to_string)
 }
 
 /// Returns whether `error` follows from the call and the data alone, so that a cluster without faults returns it too.
-fn is_answer(error: &Error) -> bool {
+fn is_answer(error: &Error, has_wrong_clocks: bool) -> bool {
     match error {
-        Error::Rejected(failure) => {
-            matches!(failure.cause, Cause::Replied(Status::TooLarge | Status::ObjectFull | Status::Overflow))
-        }
+        Error::Rejected(failure) => match failure.cause {
+            Cause::Replied(Status::TooLarge | Status::ObjectFull | Status::Overflow) => true,
+            // The context names an addition that has not spread yet.
+            Cause::Replied(Status::ContextAhead) => true,
+            // The key holds a write from the future.
+            Cause::Replied(Status::RetryUnsafe) => has_wrong_clocks,
+            _ => false,
+        },
         Error::Deadline(_) | Error::Underreplicated { .. } | Error::NoCluster(_) | Error::Overloaded { .. } => false,
         _ => true,
     }

@@ -255,8 +255,15 @@ impl Phase {
     async fn require_moves(self: Rc<Phase>) {
         let cluster = &self.cluster;
         let mut since_ns: BTreeMap<Revision, u64> = BTreeMap::new();
+        let mut received_bytes = 0;
         loop {
             cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
+            // Each table of a snapshot needs several disk operations, so no number of commit times bounds a transfer.
+            let earlier_bytes =
+                std::mem::replace(&mut received_bytes, cluster.running_counter("snapshot_bytes_received"));
+            if self.faults.are_all_disks_slow() && received_bytes > earlier_bytes {
+                since_ns.clear();
+            }
             let now_ns = cluster.exec.now_ns();
             let map = cluster.map();
             let unfinished = map.shards.iter().filter(|shard| self.could_finish(&map, shard));

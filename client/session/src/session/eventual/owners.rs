@@ -11,8 +11,10 @@ use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRol
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// Time for which a failure counts against a replica or a node.
+/// Time for which a failure counts against a replica.
 const AVOID_NS: u64 = 10_000_000_000;
+/// The same for a node. For the difference, it ranks behind the replicas that refuse later, because those answer at once.
+const AVOID_NODE_NS: u64 = AVOID_NS + 1_000_000_000;
 
 /// The owners to which an operation may go.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +63,7 @@ impl Owners {
 
     /// Records that a node is silent or cut off from the other nodes. Its other shards need not find that out again.
     pub fn avoid_node(&mut self, now: Now, node: NodeId) {
-        self.avoided_nodes.insert(node, now.boot_ns + AVOID_NS);
+        self.avoided_nodes.insert(node, now.boot_ns + AVOID_NODE_NS);
     }
 
     pub fn on_success(&mut self, shard: ShardId, store: StoreId) {

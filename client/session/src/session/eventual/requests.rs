@@ -22,6 +22,8 @@ const CONN_WINDOW: usize = 256;
 pub(super) const IDLE_MAX_NS: u64 = 1_000_000_000;
 /// Maximum time for which the session waits for the reply to an increment, beyond the attempt timeout.
 const INCREMENT_WAIT_MAX_MS: u64 = 60_000;
+/// The least time that a coordinator gets for its quorum. It outlasts a retransmission of TCP in each direction.
+const QUORUM_WAIT_MS_MIN: u64 = 600;
 
 /// The operations of a request in flight.
 #[derive(Debug)]
@@ -157,20 +159,21 @@ impl EventualBatchHandler<'_> {
             true
         });
         let first_call = ops.first()?.call;
-        // The coordinator waits for other replicas during half of the request's time, which is one attempt timeout.
+        // The coordinator waits for other replicas during half of the request's time, which is the quorum wait.
         let attempt_ms = self.config.attempt_timeout_ms;
+        let quorum_ms = attempt_ms.max(QUORUM_WAIT_MS_MIN);
         let left_ms = latest_ns.saturating_sub(now.boot_ns) / 1_000_000;
-        let deadline_ms = left_ms.min(2 * attempt_ms).max(1) as u32;
+        let deadline_ms = left_ms.min(2 * quorum_ms).max(1) as u32;
         let header = RequestHeader { shard: id.0, generation, epoch: self.map.epoch(), deadline_ms, attempt };
         let (operations, wait_ms) = match settings.kind {
-            OpKind::Get => (Operations::Get(Vec::new()), attempt_ms),
+            OpKind::Get => (Operations::Get(Vec::new()), quorum_ms),
             OpKind::Inspect => (Operations::Inspect(Vec::new()), 0),
             OpKind::Scan => {
                 let (.., call) = self.calls.pending_eventual(first_call)?;
                 let EventualOp::Scan(read) = &call.op else { return None };
                 (Operations::Scan(Box::new(read.request.clone())), attempt_ms)
             }
-            OpKind::Update => (Operations::Update(Vec::new()), attempt_ms),
+            OpKind::Update => (Operations::Update(Vec::new()), quorum_ms),
             // A timeout could only make the outcome unknown.
             OpKind::Increment => (Operations::Update(Vec::new()), left_ms.min(INCREMENT_WAIT_MAX_MS)),
         };

@@ -197,6 +197,8 @@ impl QueryReplyHandler<'_> {
     ) -> RetryDecision {
         own.maybe_applied |= header.status == Status::Unknown;
         let decision = match header.status {
+            // The session has closed the number of an abandoned call itself, so its refusal shows no copied session.
+            Status::StaleSequence if self.calls.progress(call, 0).is_none() => RetryDecision::GiveUp,
             Status::ExpiryWindow => {
                 on_expiry_refused(own.expiry_ms.unwrap_or(0), header.log_time_ms, &mut own.maybe_applied)
             }

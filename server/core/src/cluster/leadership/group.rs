@@ -345,7 +345,11 @@ impl Group {
         // A replica that cannot lead still votes, and a better leader can then repair it.
         let can_follow = |member| state(member).is_some_and(|it| it.priority < own);
         let (_, config) = raft.config();
-        let has_alternative = config.voters.iter().any(is_better) && quorum::has_majority(config, can_follow);
+        // A voter is better only if it reaches a majority. If it does not reach this store, that majority is another.
+        let has_followers = |&member: &MemberId| {
+            Group::reachable(monitor, member).is_none() || quorum::has_majority(config, can_follow)
+        };
+        let has_alternative = config.voters.iter().any(|voter| is_better(voter) && has_followers(voter));
         let may_step_down = own >= Priority::LowSpace && has_alternative;
         let prefers_transfer = self.attempts == 0 || !may_step_down;
         match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {

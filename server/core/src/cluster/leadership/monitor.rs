@@ -1,12 +1,12 @@
 //! Measures a store and its links, and compares the store with its peers.
 
 use super::peer::{Peer, Probe};
-use super::speed::{SLOW_NS, Speed, disk_probe_interval_ns};
+use super::speed::{SLOW_NS, Speed, disk_probe_interval_ns, is_very_slow};
 use super::{MS, Priority};
 use crate::commit_time::CommitTime;
 use crate::conditions::Subject;
 use ringkv_wire::hello::Link;
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState, UNABLE_SHARDS_MAX};
 use ringkv_wire::store_status::Cause;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,8 @@ const DEMOTION_NS_MAX: u64 = 600_000 * MS;
 /// What a store knows about itself at one tick.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Local {
+    /// The store's node.
+    pub node: NodeId,
     /// The duration of the last WAL write, if one has ended since the previous tick.
     pub synced_ns: Option<u64>,
     /// The age of the oldest unfinished WAL write, or 0.
@@ -70,13 +72,17 @@ impl Demotion {
     }
 }
 
-/// Returns how well a store in `state` would coordinate eventual requests. The operator evicts only leaders.
-fn fitness(state: &StoreState) -> Priority {
-    match state.priority {
-        Priority::Fit | Priority::Evicted if state.is_demoted => Priority::Slow,
-        Priority::Evicted => Priority::Fit,
-        priority => priority,
-    }
+/// How well a store would coordinate eventual requests. The default is the least value, and the best.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Fitness {
+    priority: Priority,
+    is_demoted: bool,
+}
+
+fn fitness(state: &StoreState) -> Fitness {
+    // The operator evicts only leaders.
+    let priority = if state.priority == Priority::Evicted { Priority::Fit } else { state.priority };
+    Fitness { priority, is_demoted: state.is_demoted }
 }
 
 /// One store's view of itself and of the stores that share a shard with it. All times are boot times.
@@ -158,14 +164,27 @@ impl Monitor {
         self.ticks = self.ticks.wrapping_add(1);
     }
 
+    /// Returns the delay for which this store's own network is to blame.
+    ///
+    /// That is the round trip to the nearest other node. A single slow link has no guilty end, but transactions cross it
+    /// while both ends lead. The node with the higher ID therefore takes the blame for it.
+    fn network_ns(&self, own: NodeId) -> u64 {
+        let heard = || self.peers.iter().filter(|(store, peer)| store.node != own && peer.state().is_some());
+        // A peer with a stalled link may send no echoes, so its round trip is the last choice.
+        let nearest = heard().map(|(_, peer)| peer).min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
+        let nearest_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
+        let has_slow_link = |peer: &&Peer| {
+            let fit = peer.state().filter(|state| state.priority == Priority::Fit && !peer.is_stalled());
+            let peer_ns = fit.map(|state| state.delay_ns.saturating_sub(state.sync_ns));
+            is_very_slow(peer.round_trip_ns, peer_ns.map(|ns| ns.max(nearest_ns)))
+        };
+        let lower = heard().filter(|(store, _)| store.node < own).map(|(_, peer)| peer);
+        lower.filter(has_slow_link).map(|peer| peer.round_trip_ns).fold(nearest_ns, u64::max)
+    }
+
     /// Updates the delays that the store reports, and returns the priority that follows from its speed alone.
     fn judge_speed(&mut self, now_ns: u64, local: &Local) -> Priority {
-        let heard = self.peers.values().filter(|peer| peer.state().is_some());
-        // The nearest peer shows the delay of this store's own network. A peer with a stalled link may send no echoes,
-        // so its round trip is the last choice.
-        let nearest = heard.min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
-        let network_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
-        let sample = self.speed.measure(now_ns, local, network_ns);
+        let sample = self.speed.measure(now_ns, local, self.network_ns(local.node));
         self.state.sync_ns = sample.reported_sync_ns;
         self.state.delay_ns = sample.reported_delay_ns();
 
@@ -238,26 +257,29 @@ impl Monitor {
     /// Returns whether the store has no reason to pass on its eventual requests.
     #[inline]
     pub fn is_fit(&self) -> bool {
-        fitness(&self.state) == Priority::Fit
+        fitness(&self.state) == Fitness::default()
     }
 
-    /// Returns whether `peer` may coordinate better than this store. A silent peer may, because the fault may be here.
-    pub fn may_be_fitter(&self, peer: StoreId) -> bool {
-        let state = self.peers.get(&peer).and_then(Peer::state);
-        state.map_or(Priority::Fit, fitness) < fitness(&self.state)
+    /// Returns whether another of the `owners` of a shard may coordinate better than this store, which is among them.
+    ///
+    /// The fittest owner that reaches a majority never says so, and a client therefore ends its search there.
+    pub fn has_fitter_owner(&self, owners: impl Iterator<Item = StoreId>) -> bool {
+        let others = Vec::from_iter(owners.filter_map(|store| self.peers.get(&store)));
+        let mut linked = others.iter().filter(|peer| !peer.is_stalled());
+        let lacks_majority = 2 * linked.clone().count() < others.len();
+        lacks_majority || linked.any(|peer| peer.state().is_some_and(|state| fitness(state) < fitness(&self.state)))
     }
 
     /// Returns the peers that call themselves unfit, or whose links have stalled.
     pub fn unfit_peers(&self) -> BTreeSet<StoreId> {
-        let is_unfit = |peer: &Peer| peer.is_stalled() || peer.state().map(fitness) > Some(Priority::Fit);
+        let is_unfit = |peer: &Peer| peer.is_stalled() || peer.state().map(fitness) > Some(Fitness::default());
         self.peers.iter().filter(|(_, peer)| is_unfit(peer)).map(|(&store, _)| store).collect()
     }
 
     /// Returns whether the store has a fault now. A demotion alone does not count, because the transfer of a replica
     /// can cause one, and would then delay the next transfer for minutes.
     pub fn has_fault(&self) -> bool {
-        let has_low_priority = !matches!(self.state.priority, Priority::Fit | Priority::Evicted);
-        self.is_unlinked || self.speed.is_disk_stalled || has_low_priority
+        self.is_unlinked || self.speed.is_disk_stalled || fitness(&self.state).priority != Priority::Fit
     }
 
     /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty

@@ -27,13 +27,15 @@ const RECONNECT_TICKS: u32 = 64;
 /// The cap on the delays that a peer reports, so that the limits that follow from them cannot overflow.
 pub(super) const REPORTED_NS_MAX: u64 = u64::MAX >> 8;
 
-/// What to do with the append and bulk links to a peer.
+/// What to do with the links to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Send a probe on each, with this many bytes on the bulk link. It does not arrive if earlier data is stuck.
+    /// Send a probe on the append and bulk links, with this many bytes on the bulk link. It does not arrive if earlier data is stuck.
     Send(usize),
-    /// Open the links anew.
+    /// Open those two links anew.
     Reconnect,
+    /// Open the control link anew. After a congestion, TCP may not retransmit for many seconds.
+    ReconnectControl,
 }
 
 /// What a store knows about one of its peers. All times are boot times.
@@ -48,6 +50,8 @@ pub(super) struct Peer {
     control_ticks: u32,
     append_ticks: u32,
     bulk_ticks: u32,
+    /// The ticks since the peer has confirmed a heartbeat.
+    echo_ticks: u32,
     /// Whether the links have yet to deliver a fully padded probe after a stall.
     is_unproven: bool,
     /// The ticks for which the peer has reported a stalled link.
@@ -62,6 +66,7 @@ impl Peer {
         // Clock drift can put an echo a little into the future. Any other one is from before a restart.
         let is_echo_of_this_boot = (started_ns + 1..now_ns + SAMPLE_NS_MAX).contains(&heartbeat.echo_ns);
         if is_echo_of_this_boot {
+            self.echo_ticks = 0;
             let sample_ns = now_ns.saturating_sub(heartbeat.echo_ns).min(SAMPLE_NS_MAX);
             self.round_trip_ns = (3 * self.round_trip_ns + sample_ns) / 4;
         }
@@ -90,7 +95,7 @@ impl Peer {
     }
 
     pub fn tick(&mut self, now_ns: u64) {
-        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks] {
+        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks, &mut self.echo_ticks] {
             *ticks = ticks.saturating_add(1);
         }
         self.is_unproven |= self.has_silent_link();
@@ -113,6 +118,7 @@ impl Peer {
     /// Returns the probe that is due at the store's tick number `ticks`.
     pub fn probe(&self, ticks: u32) -> Option<Probe> {
         match self.stalled_ticks {
+            _ if self.echo_ticks.is_multiple_of(RECONNECT_TICKS) => Some(Probe::ReconnectControl),
             0 if ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
             0 if ticks.is_multiple_of(PACKET_PROBE_TICKS) => Some(Probe::Send(PACKET_PROBE_BYTES)),
             0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Send(0)),

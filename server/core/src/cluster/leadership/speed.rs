@@ -104,7 +104,7 @@ pub(super) struct Speed {
 }
 
 impl Speed {
-    /// Takes the measurements of one tick. `network_ns` is the round trip to the nearest peer.
+    /// Takes the measurements of one tick. `network_ns` is the delay of the store's network.
     pub fn measure(&mut self, now_ns: u64, local: &Local, network_ns: u64) -> Sample {
         if let Some(synced_ns) = local.synced_ns {
             self.last_sync_ns = synced_ns.min(SAMPLE_NS_MAX);
@@ -160,10 +160,10 @@ impl Speed {
         // Slow disks of the peers must not hide a slow network. Behind one, some heartbeats are seconds old, so a
         // single peer with a fast link is proof enough.
         let peers_network_ns = peers.iter().map(|peer| peer.delay_ns.saturating_sub(peer.sync_ns)).min();
-        let is_very_slow = exceeds(delay_ns, peers_delay_ns, VERY_SLOW_MARGIN_NS)
-            || exceeds(sample.network_ns.saturating_sub(sample.cpu_ns), peers_network_ns, VERY_SLOW_MARGIN_NS);
-        self.is_delayed = is_very_slow || exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
-        if self.is_suspect() && is_very_slow {
+        let is_distant = is_very_slow(sample.network_ns.saturating_sub(sample.cpu_ns), peers_network_ns);
+        let is_severe = is_distant || is_very_slow(delay_ns, peers_delay_ns);
+        self.is_delayed = is_severe || exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
+        if self.is_suspect() && is_severe {
             self.slow_ns = SLOW_NS;
         } else if self.is_delayed {
             self.slow_ns = (self.slow_ns + elapsed_ns).min(SLOW_NS);
@@ -198,6 +198,11 @@ fn median(values: impl Iterator<Item = u64>) -> Option<u64> {
     let mut values = Vec::from_iter(values);
     values.sort_unstable();
     values.get(values.len() / 2).copied()
+}
+
+/// Returns whether `own_ns` is so far above `others_ns` that calls would miss their deadlines.
+pub(super) fn is_very_slow(own_ns: u64, others_ns: Option<u64>) -> bool {
+    exceeds(own_ns, others_ns, VERY_SLOW_MARGIN_NS)
 }
 
 /// Returns whether `own_ns` is far above the median of the peers. Without peers it never is.

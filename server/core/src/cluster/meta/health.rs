@@ -82,12 +82,8 @@ impl Health {
             let is_taken = shard.wanted().any(|replica| replica.store.node == info.id);
             info.state == NodeState::Active && info.weight > 0 && !has_problem && !is_taken
         };
-        let lacks_link = map.eventual_pool(shard.id).is_some()
-            && shard
-                .previous()
-                .any(|it| self.lost_links.contains(&(joining.store, it.store)) && !self.is_cut_off(shard, it));
         // Without a better node, the move would only start again.
-        if (self.stuck.contains(&joining.store) || lacks_link) && map.nodes.iter().any(can_receive) {
+        if self.stuck.contains(&joining.store) && map.nodes.iter().any(can_receive) {
             return true;
         }
         let node = joining.store.node;
@@ -96,13 +92,11 @@ impl Health {
         shard.id != ShardId::META && (self.full.contains(&node) || (is_absent && is_urgent))
     }
 
-    /// Returns whether the move of the eventual `shard` should do without `owner`, which another owner cannot reach.
-    ///
-    /// If a fit owner left for a single faulty link, it would return as the next newcomer, and have the same problem.
+    /// Returns whether `owner` leaves the eventual `shard`, and an owner that must pull from it cannot reach it.
     pub fn is_cut_off(&self, shard: &ShardInfo, owner: &ReplicaInfo) -> bool {
-        let node = owner.store.node;
-        let may_leave = owner.role == ReplicaRole::Leaving || self.unfit.contains(&node) || self.down.contains(&node);
-        may_leave && shard.wanted().any(|other| self.lost_links.contains(&(other.store, owner.store)))
+        let has_newcomer = shard.replicas.iter().any(|it| it.role == ReplicaRole::Joining);
+        let mut successors = shard.wanted().filter(|it| !has_newcomer || it.role == ReplicaRole::Joining);
+        owner.role == ReplicaRole::Leaving && successors.any(|it| self.lost_links.contains(&(it.store, owner.store)))
     }
 
     pub fn is_damaged(&self, shard: &ShardInfo, replica: &ReplicaInfo) -> bool {

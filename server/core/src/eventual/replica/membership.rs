@@ -153,13 +153,18 @@ impl<T> Replica<T> {
     }
 
     /// Moves on after a complete pull from `source`.
-    pub(super) fn on_pull_completed(&mut self, source: MemberId, hand_over: bool) {
+    pub(super) fn on_pull_completed(&mut self, cx: &Step<'_, T>, source: MemberId, hand_over: bool) {
         let membership = &self.membership;
         let is_new = membership.role == Some(ReplicaRole::Joining) || self.state().phase == Phase::CatchingUp;
         let is_done = match self.leaver_to_relieve() {
             Some(leaver) => hand_over && source == leaver,
-            // Any owner may hold writes that the others lack.
-            None => is_new && membership.established().all(|owner| owner.report.is_some()),
+            // Any owner may hold writes that the others lack. One that stays out of reach counts as failed, unless most
+            // do, which points to a fault of this store.
+            None => {
+                let mut missing = membership.established().filter(|owner| owner.report.is_none());
+                let has_half = 2 * missing.clone().count() <= membership.established().count();
+                is_new && has_half && missing.all(|owner| cx.peers.is_lost(owner.member.store))
+            }
         };
         if is_done && membership.done_index.is_none() {
             if self.state().phase == Phase::CatchingUp {

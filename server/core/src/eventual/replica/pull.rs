@@ -412,7 +412,7 @@ impl<T> Replica<T> {
                 let is_urgent = owner.pull_due_ns == 0 || (is_leaver && !hand_over);
                 owner.pull_due_ns = if is_urgent { 0 } else { owner.pull_due_ns.max(cx.now.boot_ns + pause_ns) };
             }
-            self.on_pull_completed(source, hand_over);
+            self.on_pull_completed(cx, source, hand_over);
         }
         if hand_over {
             self.send_after_sync(cx, (source, self.membership.revision), Body::Pulled);

@@ -178,6 +178,7 @@ impl HealthHandler<'_> {
             waiting_bytes: self.wal.unsynced_bytes() as u64,
             reading_ns: self.disk_reads.waiting_ns(now.boot_ns).max(saving_ns),
             lag_ns,
+            node: self.env.config.id.node,
             priority: self.store_priority(),
             is_low_on_space: self.wal.is_low_on_space(),
         };
@@ -258,7 +259,10 @@ impl HealthHandler<'_> {
                     links.reconnect(now, &self.env.host, peer, Link::Append);
                     links.reconnect(now, &self.env.host, peer, Link::Bulk);
                 }
-                Some(Probe::Reconnect) | None => {}
+                Some(Probe::ReconnectControl) if links.is_link_up(peer, Link::Control) => {
+                    links.reconnect(now, &self.env.host, peer, Link::Control);
+                }
+                Some(Probe::Reconnect | Probe::ReconnectControl) | None => {}
             }
         }
     }
@@ -302,6 +306,7 @@ impl HealthHandler<'_> {
             let view = state.replica.group_view();
             let of_replica = [
                 (Cause::Corrupt, state.replica.is_corrupt()),
+                (Cause::NoSpace, state.replica.lacks_space_for_tree()),
                 (Cause::ApplyStalled, view.is_apply_stalled),
                 (Cause::CommitStalled, view.is_commit_stalled),
             ];

@@ -56,7 +56,7 @@ impl ClusterHandler<'_> {
             is_unreliable: self.env.is_unreliable()
                 || self.health.monitor.needs_replacement(map.settings.replace_after_ms),
             is_unfit: self.health.monitor.has_fault(),
-            lost_peers: self.health.monitor.lost_peers(map.settings.replace_after_ms),
+            lost_peers: self.env.lost_peers.clone(),
             is_unreachable: false,
             rewriting: self.shards.rewriting_shards(self.env, self.wal.lacks_space(self.env)),
             clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),
@@ -99,7 +99,17 @@ impl ClusterHandler<'_> {
                 self.cluster.wake();
                 Some(me)
             }
-            None => self.cluster.reporter.confirmed_leader().filter(|&leader| leader != me),
+            None => {
+                // The sender may have no link to the meta leader. Any store can pass on that a Raft group has settled.
+                let map = &self.env.map;
+                let is_current = report.epoch == map.epoch;
+                let is_strong = |shard| map.shard(shard).is_some() && map.eventual_pool(shard).is_none();
+                for (shard, revision) in report.settled.into_iter().filter(|(shard, _)| is_current && is_strong(*shard))
+                {
+                    self.cluster.reporter.on_settled(shard, revision);
+                }
+                self.cluster.reporter.confirmed_leader().filter(|&leader| leader != me)
+            }
         };
         self.send_meta(from, MetaMessage::Leader(leader));
     }

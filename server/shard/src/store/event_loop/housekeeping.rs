@@ -44,6 +44,7 @@ impl Store {
             self.env.commit_time = self.health().commit_time();
             self.env.is_fit = self.health.monitor.is_fit();
             self.env.unfit_peers = self.health.monitor.unfit_peers();
+            self.env.lost_peers = self.health.monitor.lost_peers(self.env.map.settings.replace_after_ms);
         }
         if self.handle.is_stopping() {
             if self.env.stop_by_ns.is_none() {

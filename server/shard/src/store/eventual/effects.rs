@@ -1,7 +1,7 @@
 //! Runs one step of an eventual replica or of the hints, and carries out its output.
 
 use super::{Machine, Token};
-use crate::node_context::NodeContext;
+use crate::store::env::Env;
 use crate::store::handlers::EventualHandler;
 use crate::store::handlers::event::Event;
 use crate::store::net::{PeerLinks, ReplyTo};
@@ -27,7 +27,7 @@ const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 struct PeerView<'a> {
     links: &'a PeerLinks,
-    context: Option<&'a dyn NodeContext>,
+    env: &'a Env,
 }
 
 impl Peers for PeerView<'_> {
@@ -36,7 +36,11 @@ impl Peers for PeerView<'_> {
     }
 
     fn is_suspected(&self, node: NodeId) -> bool {
-        self.context.is_some_and(|context| context.is_down(node))
+        self.env.is_down(node)
+    }
+
+    fn is_lost(&self, store: StoreId) -> bool {
+        self.env.lost_peers.contains(&store)
     }
 }
 
@@ -59,7 +63,7 @@ impl EventualHandler<'_> {
         let state = self.shards.eventual.get_mut(&shard).filter(|_| !eventual.is_stopped)?;
         let key = state.key();
         let leaderless = &mut state.replica;
-        let peers = PeerView { links: &self.net.links, context: self.env.context.as_deref() };
+        let peers = PeerView { links: &self.net.links, env: self.env };
         let random = self.env.host.random();
         let transfers = eventual.transfers;
         let out = &mut eventual.effects;

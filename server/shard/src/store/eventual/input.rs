@@ -136,12 +136,12 @@ impl EventualHandler<'_> {
         let monitor = &self.health.monitor;
         // These have no coordinator. A backup asks each owner only once.
         let is_for_replica = matches!(request.operations, Operations::Inspect(_) | Operations::Scan(_));
-        if monitor.is_fit() || is_for_replica {
+        if (monitor.is_fit() && self.env.unfit_peers.is_empty()) || is_for_replica {
             return false;
         }
         let Some(shard) = self.env.map.shard(request.header.shard) else { return false };
         let has_untried_owner = usize::from(request.header.attempt) + 1 < shard.replicas.len();
-        has_untried_owner && shard.stores().any(|store| store != self.env.config.id && monitor.may_be_fitter(store))
+        has_untried_owner && monitor.has_fitter_owner(shard.stores())
     }
 
     /// Counts the keys of a request for the load of its replica, if the store has one. Returns the request's kind.

@@ -24,7 +24,9 @@ impl NetHandler<'_> {
     pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {
         let led = self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
         let uncommitted_bytes: usize = led.map(|replica| replica.uncommitted_bytes()).sum();
-        let is_slow = self.env.commit_time > CommitTime::from_ns(SLOW_NS);
+        // The clients of an unfit store that leads nothing are better served by another replica.
+        let is_needed = self.env.is_fit || self.shards.iter().any(|state| state.replica.is_leader());
+        let is_slow = is_needed && self.env.commit_time > CommitTime::from_ns(SLOW_NS);
         self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 

@@ -167,7 +167,15 @@ impl Scene {
             return Err(format!("Recovery: {} is recovered without a command", shard.id));
         }
         if self.rng.ratio(1, 4) {
-            admin.call(Command::Evict { node: lost[0], force: true, keep_tokens: false }).await?;
+            let evict = Command::Evict { node: lost[0], force: true, keep_tokens: false };
+            // While the survivor is still starting, three of the five voters are down, and the refusal is right.
+            match admin.call(evict.clone()).await {
+                Err(reason) if reason.contains("start the nodes that are down") => {
+                    self.pause(5_000, 5_000).await;
+                    admin.call(evict).await?;
+                }
+                result => result?,
+            }
         }
         let deadline_ns = cluster.exec.now_ns() + REPAIR_S * 1_000 * MS;
         let mut obstacle = None;

@@ -7,10 +7,11 @@ use super::{MS, RESIZE_INTERVAL_NS, Simulation, resize_disks, used_bytes};
 use crate::plan::{Feature, Plan};
 use crate::workload::Caller;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
-use crate::world::cluster::Cluster;
+use crate::world::cluster::{Cluster, store_dir};
 use crate::world::executor::TaskGroup;
 use crate::world::rng::{SimRng, Stream};
 use ringkv_shard::config::StoreLimits;
+use ringkv_shard::handle::StoreView;
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use std::rc::Rc;
 
@@ -75,8 +76,18 @@ async fn grow_and_delete(cluster: Rc<Cluster>, caller: Caller) {
     }
 }
 
-/// Returns whether the disk of machine `n` is below the low watermark, at which twice the reserve is free.
+/// Returns whether the disk of machine `n` is below the low watermark, at which twice the reserve is free. A node that
+/// has discarded a tree for lack of space must also have room for its successor, which another store holds.
 pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
-    let free_bytes_min = 2 * cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
-    cluster.plan.disk_bytes.get(n).is_none_or(|&bytes| used_bytes(&cluster.nodes[n]) + free_bytes_min <= bytes)
+    let Some(&disk_bytes) = cluster.plan.disk_bytes.get(n) else { return true };
+    let node = &cluster.nodes[n];
+    let views = cluster.views();
+    let mut replicas = views.iter().filter(|view| Some(view.id.node) == node.id()).flat_map(|view| &view.shards);
+    let table_bytes = |view: &StoreView| {
+        let tables = format!("{}/tables", store_dir(view.id.store, view.map.reset_epoch(view.id)));
+        Some(cluster.nodes[cluster.index_of(view.id.node)?].disk().used_by_prefix(&tables))
+    };
+    let has_discarded = replicas.any(|replica| replica.is_discarded);
+    let awaited_bytes = if has_discarded { views.iter().filter_map(table_bytes).max().unwrap_or(0) } else { 0 };
+    used_bytes(node) + awaited_bytes + 2 * cluster.plan.limits.disk_reserve_bytes.unwrap_or(0) <= disk_bytes
 }

@@ -223,17 +223,17 @@ fn slow_disk_of_an_idle_node_is_reported() {
 }
 
 #[test]
-fn leaders_do_not_try_to_return_over_a_slow_link() {
+fn leaders_leave_one_end_of_a_slow_link_and_come_to_rest() {
     let harness = start(setup());
     inject(&harness, 0, LastingFault::Paused, 2_000);
     harness.sleep(1_500);
     let peer = if leaders(&harness, 1) > leaders(&harness, 2) { 1 } else { 2 };
-    let led = leaders(&harness, peer);
     inject(&harness, 0, LastingFault::SlowLink(peer, 800), 100_000);
     harness.sleep(20_000);
     let elections = harness.cluster.checker.elections();
     harness.sleep(40_000);
-    assert!(led > 3 && leaders(&harness, peer) == led, "the peer must keep leaders of the other node");
+    assert_eq!(leaders(&harness, peer), 0, "transactions must not cross the link");
+    assert!(problems(&harness).contains("slow network"), "{}", problems(&harness));
     assert_eq!(harness.cluster.checker.elections(), elections);
 }
 

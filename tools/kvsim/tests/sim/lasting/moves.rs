@@ -42,6 +42,9 @@ fn eventual_move_does_without_an_owner_whose_links_stay_stalled() {
         let faulty = harness.machine(if is_leaver { drained } else { other });
         inject(&harness, faulty, LastingFault::Filter(Direction::Both, PacketFilter::Of(Link::Bulk)), FAULT_MS);
         harness.sleep(3_000);
+        if !is_leaver {
+            harness.kill(drained);
+        }
         let newcomer = harness.drain(drained);
         let is_settled = || harness.shard().state == ShardState::Settled && !harness.is_owner(drained);
         assert!(harness.poll(MOVE_MS, is_settled), "{:?}", harness.shard());

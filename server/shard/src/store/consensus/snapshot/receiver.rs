@@ -135,6 +135,7 @@ impl SnapshotHandler<'_> {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
         }
         let plan = if uses_reserve { self.plan_catch_up(slot, &tables) } else { CatchUp::Fetch };
+        self.shards[slot].replica.repair.lacks_space = plan == CatchUp::Wait;
         if plan == CatchUp::Discard {
             self.discard_tree(slot, index, index_term);
         }
