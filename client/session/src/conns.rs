@@ -43,6 +43,8 @@ pub(crate) struct Conn {
     /// Whether the connection was opened to fetch the cluster map, and has not joined its store's pool.
     pub is_seed: bool,
     pub open: bool,
+    /// Whether the previous connection to the store has failed.
+    pub is_reconnect: bool,
     /// The time at which the connect began.
     pub dialed_ns: u64,
     /// The least time that a request gets: twice that of the handshake, which takes a round trip or more.
@@ -61,6 +63,7 @@ pub(crate) struct Conn {
     pub bytes: usize,
     /// The time at which bytes last arrived.
     pub last_received_ns: u64,
+    pub received_bytes: u64,
     /// The time at which the store last reported that it is receiving or replicating large requests.
     pub progress_ns: Option<u64>,
     /// Frames encoded during the current poll.
@@ -102,6 +105,8 @@ pub(crate) struct Reachability {
     pub next_grow_ns: u64,
     /// Moving average of the store's read reply size, in bytes per key.
     pub reply_bytes_per_key: usize,
+    /// The time until which a reply of the store may arrive at any rate.
+    pub may_trickle_until_ns: u64,
     /// Connection failures since the last successful handshake.
     pub failures: u32,
     /// The earliest time for the next connect.
@@ -217,6 +222,7 @@ impl Conns {
             hello: None,
             is_seed: store.is_none(),
             open: false,
+            is_reconnect: false,
             dialed_ns: now_ns,
             timeout_ns: 0,
             clock: ConnClock::default(),
@@ -228,6 +234,7 @@ impl Conns {
             confirmed_until_ns: 0,
             bytes: 0,
             last_received_ns: 0,
+            received_bytes: 0,
             progress_ns: None,
             out: Vec::new(),
             read_batch: RequestBatch::default(),

@@ -336,6 +336,7 @@ impl Session {
     pub fn received(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         conn.last_received_ns = now.boot_ns;
+        conn.received_bytes += bytes.len() as u64;
         self.calls.now_ns = now.boot_ns;
         conn.decoder.feed_shared(bytes);
         while let Some(conn) = self.conns.table.get_mut(&key) {

@@ -13,9 +13,13 @@ use ringkv_wire::ids::{Now, StoreId};
 
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
 const PROGRESS_NS: u64 = 1_500_000_000;
-/// The least silence that closes a connection with an eventual increment, whose outcome is then unknown. It covers two
-/// retransmissions of TCP.
-const INCREMENT_SILENCE_NS: u64 = 1_000_000_000;
+/// The least silence that closes a connection with an eventual increment, whose outcome would be unknown, or one that
+/// has just replaced another, whose store may only be slow. It covers two retransmissions of TCP, or two progress reports.
+const PATIENT_SILENCE_NS: u64 = 1_000_000_000;
+/// Replies *trickle* below 1 Mbit/s.
+const TRICKLE_NS_PER_BYTE: u64 = 8_000;
+/// The time for which the session remembers that the replies of a store trickle.
+const TRICKLE_PATIENCE_NS: u64 = 60_000_000_000;
 
 impl FailureHandler<'_> {
     /// Fails the requests whose attempt timeout has passed.
@@ -32,15 +36,25 @@ impl FailureHandler<'_> {
             let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
             let reported_ns = conn.and_then(|conn| conn.progress_ns).map_or(0, |at_ns| at_ns + PROGRESS_NS);
             let extended_ns = receiving.map_or(0, |conn| conn.last_received_ns + attempt_ns).max(reported_ns);
+            let expected_bytes = request.received_bytes + (now.boot_ns - sent_ns) / TRICKLE_NS_PER_BYTE;
+            let is_trickling =
+                reported_ns <= now.boot_ns && receiving.is_some_and(|it| it.received_bytes < expected_bytes);
+            if is_trickling && now.boot_ns >= sent_ns + 2 * attempt_ns && self.may_leave_slow_store(now, key) {
+                self.close_conn(now, key, Cause::TimedOut);
+                continue;
+            }
             if extended_ns > now.boot_ns {
                 self.requests.extend_timeout(id, extended_ns);
                 continue;
             }
+            let conn = self.conns.table.get(&key);
             let store_conns = conn.and_then(|conn| conn.store).into_iter().flat_map(|store| self.conns.open_to(store));
             let received_ns = store_conns.map(|(_, other)| other).chain(conn).map(|conn| conn.last_received_ns).max();
             if received_ns.is_some_and(|received_ns| received_ns <= sent_ns) {
-                let patient_until_ns = sent_ns + INCREMENT_SILENCE_NS;
-                if now.boot_ns < patient_until_ns && self.has_increment(key) {
+                let patient_until_ns = sent_ns + PATIENT_SILENCE_NS;
+                let is_second_try =
+                    conn.is_some_and(|it| it.is_reconnect && sent_ns < it.dialed_ns + PATIENT_SILENCE_NS);
+                if now.boot_ns < patient_until_ns && (is_second_try || self.has_increment(key)) {
                     self.requests.extend_timeout(id, patient_until_ns);
                     continue;
                 }
@@ -48,6 +62,14 @@ impl FailureHandler<'_> {
             }
             self.fail_request(now, id, Cause::TimedOut);
         }
+    }
+
+    /// Returns whether the replies on `key` have only begun to trickle. If the store's link is narrow, other replicas have
+    /// taken over. If that of the client is, the requests return and must get their time.
+    fn may_leave_slow_store(&mut self, now: Now, key: ConnKey) -> bool {
+        let store = self.conns.table.get(&key).and_then(|conn| conn.store).filter(|_| !self.has_increment(key));
+        let Some(reach) = store.and_then(|store| self.conns.stores.get_mut(&store)) else { return false };
+        now.boot_ns >= std::mem::replace(&mut reach.may_trickle_until_ns, now.boot_ns + TRICKLE_PATIENCE_NS)
     }
 
     fn has_increment(&self, key: ConnKey) -> bool {

@@ -223,7 +223,8 @@ impl PoolHandler<'_> {
             conn.store = Some(hello.from);
         }
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
-            self.stats.reconnects += u64::from(reach.failures > 0);
+            conn.is_reconnect = reach.failures > 0;
+            self.stats.reconnects += u64::from(conn.is_reconnect);
             reach.failures = 0;
             reach.retry_ns = 0;
         }

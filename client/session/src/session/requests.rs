@@ -23,6 +23,8 @@ pub(crate) struct Request {
     /// The store at the other end of `conn`, if it is known.
     pub store: StoreId,
     pub sent_ns: u64,
+    /// The bytes that the connection had received by then.
+    pub received_bytes: u64,
     deadline_ns: u64,
     bytes: usize,
     /// The index of the request in [`Conn::in_flight`].
@@ -79,7 +81,16 @@ impl RequestKind {
 
 impl Request {
     pub fn new(conn: ConnKey, now: Now, kind: RequestKind) -> Request {
-        Request { conn, store: StoreId::default(), sent_ns: now.boot_ns, deadline_ns: 0, bytes: 0, place: 0, kind }
+        Request {
+            conn,
+            store: StoreId::default(),
+            sent_ns: now.boot_ns,
+            received_bytes: 0,
+            deadline_ns: 0,
+            bytes: 0,
+            place: 0,
+            kind,
+        }
     }
 }
 
@@ -200,6 +211,7 @@ impl Requests {
         let timeout_ms = config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
         request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
+        request.received_bytes = conn.received_bytes;
         request.place = conn.in_flight.len();
         let id = self.table.insert(request);
         conn.in_flight.push(id);

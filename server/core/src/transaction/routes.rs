@@ -49,6 +49,8 @@ struct Guess {
     /// Whether the next message takes the relay even if the direct link works. The other leader has reached this store
     /// through a new relay, and may have tried a further one since. It thus learns which one works.
     confirms_relay: bool,
+    /// Whether the last request of the other leader has taken a relay. The replies then take it too.
+    was_asked_by_relay: bool,
 }
 
 impl Guess {
@@ -74,7 +76,13 @@ impl Guess {
         let store = candidates.min_by_key(is_down).or(failed)?;
         // The relay may have caused the silence. It is kept only so that the rotation continues with the next one.
         let relay = silent.and_then(|guess| guess.route.relay);
-        Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true, confirms_relay: false })
+        Some(Guess {
+            route: Route { store, relay },
+            asked_ns: None,
+            doubts_relay: true,
+            confirms_relay: false,
+            was_asked_by_relay: false,
+        })
     }
 }
 
@@ -90,7 +98,7 @@ fn stores_of(map: &ClusterMap, shard: ShardId) -> impl Iterator<Item = StoreId> 
 #[derive(Debug, Default)]
 pub struct Routes {
     by_shard: BTreeMap<ShardId, Guess>,
-    /// The routes whose relay has refused a message, each with the time until which it is not used.
+    /// The routes that have refused or lost a message, each with the time until which it is not used.
     refusals: BTreeMap<Route, u64>,
 }
 
@@ -110,17 +118,25 @@ impl Routes {
     ) -> Option<Route> {
         let mut guess = match self.by_shard.get(&message.to).copied() {
             Some(known) if !known.is_silent(now_ns, commit_time) => known,
-            silent => Guess::next(silent, stores_of(map, message.to), origin, &health)?,
+            silent => {
+                if let Some(unanswered) = silent.filter(|guess| guess.asked_ns > Some(0)) {
+                    self.on_silence(now_ns, unanswered.route.store);
+                }
+                Guess::next(silent, stores_of(map, message.to), origin, &health)?
+            }
         };
         // Silence counts from the oldest unanswered message, or a steady flow of messages would hide it.
         if message.body.awaits_reply() {
             guess.asked_ns.get_or_insert(now_ns);
         }
         let store = guess.route.store;
-        let needs_relay = store != origin.store && !health(store).is_usable();
+        let was_silent = self.refusals.get(&Route::direct(store)).is_some_and(|&until_ns| now_ns < until_ns);
+        let needs_relay = store != origin.store && (was_silent || !health(store).is_usable());
         // One message is enough to show the other leader that its relay works.
         let owes_confirmation = std::mem::take(&mut guess.confirms_relay);
-        let confirms_relay = owes_confirmation && guess.route.relay.is_some_and(|relay| health(relay).is_usable());
+        let returns_by_relay = guess.was_asked_by_relay && !message.body.awaits_reply();
+        let confirms_relay =
+            (owes_confirmation || returns_by_relay) && guess.route.relay.is_some_and(|relay| health(relay).is_usable());
         if needs_relay {
             self.refusals.retain(|_, until_ns| now_ns < *until_ns);
             guess.route.relay = self.pick_relay(map, message, origin.store, guess, health);
@@ -153,7 +169,8 @@ impl Routes {
         let reaches_all_followers = followers.clone().next().is_some() && followers.clone().all(|it| is_up(&it));
         let own_followers = others_of(message.from).filter(|_| !reaches_all_followers);
         // The last relay comes first, so that a route stays as long as it works.
-        let candidates = last.filter(|&it| it != me).into_iter().chain(followers.clone()).chain(own_followers);
+        let candidates =
+            last.filter(|&it| it != me && it != store).into_iter().chain(followers.clone()).chain(own_followers);
         let has_refused = |relay| self.refusals.contains_key(&Route { store, relay: Some(relay) });
         let mut relays = candidates.filter(|it| is_up(it) && !has_refused(*it));
         // After a doubt, the relays rotate in the order of their IDs.
@@ -164,7 +181,16 @@ impl Routes {
         relay.or_else(|| followers.clone().find(|&it| is_down(store) && !is_down(it)))
     }
 
-    /// Records that the relay of `route` has no working link to its store.
+    /// Lets the direct link to a silent `store` alternate with a relay. Between stores that share no shard, a link that
+    /// has failed looks usable for seconds.
+    fn on_silence(&mut self, now_ns: u64, store: StoreId) {
+        let has_used_relay = self.refusals.remove(&Route::direct(store)).is_some_and(|until_ns| now_ns < until_ns);
+        if !has_used_relay {
+            self.on_no_link(now_ns, Route::direct(store));
+        }
+    }
+
+    /// Records that the last link of `route` does not work.
     pub fn on_no_link(&mut self, now_ns: u64, route: Route) {
         self.refusals.retain(|_, until_ns| now_ns < *until_ns);
         self.refusals.insert(route, now_ns + REFUSAL_NS);
@@ -179,8 +205,10 @@ impl Routes {
         // A doubted relay is kept, so that the rotation continues with the next one.
         let relay = if doubts_relay { last.or(route.relay) } else { route.relay.or(last) };
         let confirms_relay = relay != last || known.is_some_and(|guess| guess.confirms_relay);
+        let was_asked_by_relay =
+            if body.awaits_reply() { route.relay.is_some() } else { known.is_some_and(|it| it.was_asked_by_relay) };
         let route = Route { relay, ..route };
-        self.by_shard.insert(shard, Guess { route, asked_ns: None, doubts_relay, confirms_relay });
+        self.by_shard.insert(shard, Guess { route, asked_ns: None, doubts_relay, confirms_relay, was_asked_by_relay });
     }
 
     /// Records an abort that has arrived on `route`. The route works, but its store may no longer lead.
@@ -198,7 +226,13 @@ impl Routes {
             Some(leader) => {
                 // The store reaches both this one and the leader, so it is the first choice for a relay.
                 let route = Route { store: leader, relay: Some(store) };
-                *guess = Guess { route, asked_ns: None, doubts_relay: false, confirms_relay: false };
+                *guess = Guess {
+                    route,
+                    asked_ns: None,
+                    doubts_relay: false,
+                    confirms_relay: false,
+                    was_asked_by_relay: false,
+                };
             }
             // The guess counts as silent at once, so the next message tries another replica.
             None if guess.route.store == store => guess.asked_ns = Some(0),

@@ -47,9 +47,9 @@ pub(super) struct Env {
     pub(super) timing: LoopTiming,
     /// The commit time as of the last health tick.
     pub(super) commit_time: CommitTime,
-    /// Whether the store was fit at the last health tick.
-    pub(super) is_fit: bool,
-    /// The peers that were not.
+    /// Whether the store had a fault at the last health tick.
+    pub(super) has_fault: bool,
+    /// The peers that were unfit then.
     pub(super) unfit_peers: BTreeSet<StoreId>,
     /// The peers whose links have been stalled for the replacement delay.
     pub(super) lost_peers: Vec<StoreId>,

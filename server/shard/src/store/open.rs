@@ -206,7 +206,7 @@ async fn try_open(
         failures,
         clock,
         commit_time: Default::default(),
-        is_fit: true,
+        has_fault: false,
         lost_peers: Vec::new(),
         unfit_peers: Default::default(),
         stop_by_ns: None,

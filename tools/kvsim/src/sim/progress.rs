@@ -58,7 +58,7 @@ struct Phase {
     faults: Faults,
     start_ns: u64,
     end_ns: u64,
-    /// The nodes that the status has named since the leaders had to rest.
+    /// The nodes that the status has named since the leaders had to rest, or that were without replicas meanwhile.
     named: RefCell<BTreeSet<NodeId>>,
 }
 
@@ -180,6 +180,10 @@ impl Phase {
             if asked_ns >= cluster.checker.promise().rest_ns() {
                 let stores = health.problems.values().flat_map(|problem| &problem.stores);
                 self.named.borrow_mut().extend(stores.map(|store| store.node));
+                let map = cluster.map();
+                self.named
+                    .borrow_mut()
+                    .extend(map.nodes.iter().map(|it| it.id).filter(|&id| map.replica_count(id) == 0));
             }
             let status = health.summary().unwrap_or_else(|| "healthy".to_owned());
             cluster.checker.promise().situation = format!("the status is {status}; {}", self.faults.describe(cluster));
@@ -221,7 +225,7 @@ impl Phase {
         }
     }
 
-    /// Demands that the elections stop. Leader balancing may cost each shard one term, and a move may cost more.
+    /// Demands that the elections stop. Each preferred leader of a shard may cost one term, and a move may cost more.
     async fn require_rest(self: Rc<Phase>) {
         let cluster = &self.cluster;
         let mut first_terms = BTreeMap::new();
@@ -231,8 +235,10 @@ impl Phase {
                 first_terms.clear();
                 continue;
             }
+            let map = cluster.map();
             for ((shard, revision), term) in self.terms() {
-                let first = *first_terms.entry((shard, revision)).or_insert(term);
+                let preferred = map.shard(shard).and_then(|info| info.stores().next());
+                let first = *first_terms.entry((shard, revision, preferred)).or_insert(term);
                 if term > first + 1 {
                     return self.report(&format!("the term of {shard} keeps rising, from {first} to {term}"));
                 }

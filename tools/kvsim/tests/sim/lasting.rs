@@ -9,6 +9,7 @@ pub mod disk_space;
 mod fitness;
 mod full_shards;
 mod io_errors;
+mod links;
 mod moves;
 mod replies;
 mod space_seeds;

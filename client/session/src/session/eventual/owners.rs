@@ -11,10 +11,10 @@ use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRol
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// Time for which a failure counts against a replica.
+/// Time for which a failure counts against a replica or a node.
 const AVOID_NS: u64 = 10_000_000_000;
-/// The same for a node. For the difference, it ranks behind the replicas that refuse later, because those answer at once.
-const AVOID_NODE_NS: u64 = AVOID_NS + 1_000_000_000;
+/// The same for a silent node. It thus ranks behind the replicas that refuse soon after, which answer at once.
+const AVOID_SILENT_NS: u64 = AVOID_NS + 1_000_000_000;
 
 /// The owners to which an operation may go.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,9 +61,13 @@ impl Owners {
         self.avoided_replicas.insert((shard, store), now.boot_ns + AVOID_NS);
     }
 
-    /// Records that a node is silent or cut off from the other nodes. Its other shards need not find that out again.
+    /// Records that a node is unfit or cut off from the other nodes. Its other shards need not find that out again.
     pub fn avoid_node(&mut self, now: Now, node: NodeId) {
-        self.avoided_nodes.insert(node, now.boot_ns + AVOID_NODE_NS);
+        self.avoided_nodes.insert(node, now.boot_ns + AVOID_NS);
+    }
+
+    pub fn avoid_silent_node(&mut self, now: Now, node: NodeId) {
+        self.avoided_nodes.insert(node, now.boot_ns + AVOID_SILENT_NS);
     }
 
     pub fn on_success(&mut self, shard: ShardId, store: StoreId) {

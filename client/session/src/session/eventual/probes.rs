@@ -40,8 +40,10 @@ impl Eventual {
         probe: &Request,
         result: Result<StatusHeader, Cause>,
     ) {
-        if result.map_or_else(|cause| cause == Cause::TimedOut, |header| header.leader.is_some()) {
-            self.owners.avoid_node(now, probe.store.node);
+        match result {
+            Ok(header) if header.leader.is_some() => self.owners.avoid_node(now, probe.store.node),
+            Err(Cause::TimedOut) => self.owners.avoid_silent_node(now, probe.store.node),
+            Ok(_) | Err(_) => {}
         }
         if let Some(conn) = conns.table.get_mut(&probe.conn) {
             conn.has_probe = false;

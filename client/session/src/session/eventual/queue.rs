@@ -67,6 +67,8 @@ pub(super) struct QueuedOp {
     pub bytes: usize,
     /// Whether the caller of a get needs only the last write, and not the object.
     pub is_last_write: bool,
+    /// The number of times that an owner has passed the operation on. An unfit owner serves it only after several.
+    pub declines: u8,
     /// It is boxed, so that the gets of many callers fit in the CPU caches.
     pub update: Option<Box<UpdateState>>,
 }
@@ -104,7 +106,7 @@ impl QueuedOp {
             Some(Box::new(UpdateState { bit, subject, first: FirstAttempt::default() }))
         });
         let is_last_write = matches!(request.op, EventualOp::LastWrite);
-        QueuedOp { call, number, settings, bytes, is_last_write, update }
+        QueuedOp { call, number, settings, bytes, is_last_write, declines: 0, update }
     }
 
     /// Returns the key's bit in a [`KeySet`], if the operation must keep its order.

@@ -268,9 +268,10 @@ impl EventualReplyHandler<'_> {
 
     /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether
     /// the cause lies with the owner, and not with the operation.
-    fn retry(&mut self, op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
+    fn retry(&mut self, mut op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
         let refusal = if let Cause::Replied(status) = cause { Some(status) } else { None };
         let kind = op.settings.kind;
+        op.declines = op.declines.saturating_add(u8::from(refusal == Some(Status::Starting)));
         let decision = refusal.map_or(Failover::NextOwner, failover);
         let maybe_applied = kind.is_write() && refusal.is_none_or(|status| status == Status::Unknown);
         self.calls.record_attempt(op.call, 0, cause, maybe_applied);

@@ -148,6 +148,7 @@ impl EventualBatchHandler<'_> {
         let mut latest_ns = 0;
         let mut queued_ns = 0;
         let mut attempt = 0;
+        let mut declines = 0;
         ops.iter().for_each(|op| self.calls.prefetch_call(op.call));
         ops.retain(|op| {
             let Some((times, progress)) = self.calls.times_and_progress(op.call) else { return false };
@@ -155,6 +156,7 @@ impl EventualBatchHandler<'_> {
             self.stats.retries += u64::from(earlier_attempts > 0);
             latest_ns = latest_ns.max(times.deadline_ns);
             attempt = attempt.max(earlier_attempts);
+            declines = op.declines.max(declines);
             queued_ns += now.boot_ns - times.start_ns;
             true
         });
@@ -164,7 +166,8 @@ impl EventualBatchHandler<'_> {
         let quorum_ms = attempt_ms.max(QUORUM_WAIT_MS_MIN);
         let left_ms = latest_ns.saturating_sub(now.boot_ns) / 1_000_000;
         let deadline_ms = left_ms.min(2 * quorum_ms).max(1) as u32;
-        let header = RequestHeader { shard: id.0, generation, epoch: self.map.epoch(), deadline_ms, attempt };
+        let header =
+            RequestHeader { shard: id.0, generation, epoch: self.map.epoch(), deadline_ms, attempt: declines.into() };
         let (operations, wait_ms) = match settings.kind {
             OpKind::Get => (Operations::Get(Vec::new()), quorum_ms),
             OpKind::Inspect => (Operations::Inspect(Vec::new()), 0),

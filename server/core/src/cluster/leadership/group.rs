@@ -1,7 +1,7 @@
 //! Follows the progress of one Raft replica, and decides when a leader yields.
 //!
 //! - A leader transfers to the best current voter, if that is better than itself.
-//! - A leader that is unable or low on space, and cannot transfer, steps down if the others can elect a better one.
+//! - A faulty leader that cannot transfer steps down if the others can elect a better one.
 //!   Otherwise it stays, and serves reads.
 //! - A replica that knows a better voter campaigns later. It always votes, and wins if only it has the newest log.
 //!
@@ -207,7 +207,10 @@ impl Group {
         // A majority that is only unreachable must not look like a lack of space.
         view.lacks_space = members.voters().any(is_low) && !quorum::has_majority(config, has_space);
 
-        let is_linked = quorum::has_majority(config, |member| !members.peer(member).is_some_and(Peer::is_stalled));
+        // A voter is no peer yet if the store lacks the newest map, which a faulty link may cause.
+        let is_stalled =
+            |member| members.peer(member).map_or(monitor.is_unlinked && member != members.me, Peer::is_stalled);
+        let is_linked = quorum::has_majority(config, |member| !is_stalled(member));
         if is_linked {
             self.linked_ns = now_ns;
         }
@@ -296,8 +299,8 @@ impl Group {
 
     /// Returns the input with which a leader should yield now, if another voter would do better.
     ///
-    /// Only an unable leader yields to a voter for which `is_staying` is false. If no transfer succeeds, a leader that
-    /// takes no writes steps down, provided that the better voters can elect a leader without it.
+    /// Only an unable leader yields to a voter for which `is_staying` is false. If no transfer succeeds, a faulty leader
+    /// steps down, provided that the others can elect a better one without it.
     pub fn yield_step(
         &mut self,
         now_ns: u64,
@@ -350,7 +353,7 @@ impl Group {
             Group::reachable(monitor, member).is_none() || quorum::has_majority(config, can_follow)
         };
         let has_alternative = config.voters.iter().any(|voter| is_better(voter) && has_followers(voter));
-        let may_step_down = own >= Priority::LowSpace && has_alternative;
+        let may_step_down = own != Priority::Evicted && has_alternative;
         let prefers_transfer = self.attempts == 0 || !may_step_down;
         match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
             // Between equal voters, leadership would move back and forth.

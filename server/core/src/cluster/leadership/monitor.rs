@@ -108,7 +108,7 @@ pub struct Monitor {
     speed: Speed,
     demotion: Demotion,
     /// Whether the links to most peers have stalled.
-    is_unlinked: bool,
+    pub(super) is_unlinked: bool,
     /// The time since which the disk has kept the replicas behind their leaders.
     impaired_since_ns: Option<u64>,
 }
@@ -152,7 +152,11 @@ impl Monitor {
         self.is_unlinked = 2 * self.stalled_peers().count() > self.peers.len();
         // A store without leaders has little load, so its fault may show only now and then.
         let has_relapsed = self.state.is_demoted && self.speed.is_delayed;
-        if self.is_unlinked || self.speed.is_suspect() || has_relapsed {
+        // Elections would time out here if each majority needs a slow link.
+        let own_ns = Some(self.state.delay_ns.saturating_sub(self.state.sync_ns));
+        let remote = self.peers.values().filter(|it| it.is_stalled() || is_very_slow(it.round_trip_ns, own_ns));
+        let is_remote = 2 * remote.count() > self.peers.len();
+        if is_remote || self.speed.is_suspect() || has_relapsed {
             self.demotion.held_until_ns = now_ns + DEMOTION_NS_MIN;
         }
         self.state.priority = by_speed.max(local.priority);
@@ -270,10 +274,14 @@ impl Monitor {
         lacks_majority || linked.any(|peer| peer.state().is_some_and(|state| fitness(state) < fitness(&self.state)))
     }
 
+    /// Returns whether the heartbeats of `peer` arrive, and say that it is unfit.
+    pub fn calls_itself_unfit(&self, peer: StoreId) -> bool {
+        self.peers.get(&peer).and_then(Peer::state).map(fitness) > Some(Fitness::default())
+    }
+
     /// Returns the peers that call themselves unfit, or whose links have stalled.
     pub fn unfit_peers(&self) -> BTreeSet<StoreId> {
-        let is_unfit = |peer: &Peer| peer.is_stalled() || peer.state().map(fitness) > Some(Fitness::default());
-        self.peers.iter().filter(|(_, peer)| is_unfit(peer)).map(|(&store, _)| store).collect()
+        self.peers.keys().copied().filter(|&peer| self.calls_itself_unfit(peer)).chain(self.stalled_peers()).collect()
     }
 
     /// Returns whether the store has a fault now. A demotion alone does not count, because the transfer of a replica

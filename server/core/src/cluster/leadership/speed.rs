@@ -70,13 +70,15 @@ impl Sample {
         self.synced_ns.max(self.writing_ns).max(self.reading_ns)
     }
 
-    fn main_cause(&self) -> Cause {
+    /// Returns the largest cause of the delay. The `known` one stays unless it has become negligible.
+    fn main_cause(&self, known: Option<Cause>) -> Cause {
         // A lack of CPU time also lengthens the other two measurements, so it counts twice.
         let cpu = (2 * self.cpu_ns, Cause::SlowCpu);
         let disk = (self.disk_ns(), Cause::SlowDisk);
         let network = (self.network_ns, Cause::SlowNetwork);
-        let (_, cause) = cpu.max(disk).max(network);
-        cause
+        let (largest_ns, largest) = cpu.max(disk).max(network);
+        let lasts = |(ns, cause): &(u64, Cause)| Some(*cause) == known && *ns >= largest_ns / 16;
+        [cpu, disk, network].into_iter().find(lasts).map_or(largest, |(_, cause)| cause)
     }
 }
 
@@ -171,7 +173,7 @@ impl Speed {
             self.slow_ns = self.slow_ns.saturating_sub(elapsed_ns);
         }
         if self.slow_ns == SLOW_NS {
-            self.slowness.get_or_insert(sample.main_cause());
+            self.slowness = Some(sample.main_cause(self.slowness));
         } else if self.slow_ns == 0 {
             self.slowness = None;
         }

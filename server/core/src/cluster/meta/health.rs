@@ -137,9 +137,9 @@ pub(super) struct StoreRecord {
     waiting_since_ns: Option<u64>,
     /// The last time at which the store was fit and had the newest map, made progress, or was given a replica.
     advanced_ns: u64,
-    /// Whether the last report had an outdated map.
-    was_outdated: bool,
-    /// The time until which the store counts as unfit, because it was stuck.
+    /// Whether the last report showed a fault or an outdated map.
+    was_faulty: bool,
+    /// The time until which the store counts as unfit, because it was stuck or was being replaced.
     avoided_until_ns: u64,
     /// The time since which all reports have said that the store lacks space.
     pub full_since_ns: Option<u64>,
@@ -249,12 +249,12 @@ impl Reports {
         let received_bytes = |it: &StoreReport| it.incoming.iter().fold(0, |sum: u64, it| sum.saturating_add(it.1));
         let is_receiving = received_bytes(&report).abs_diff(received_bytes(&store.report)) >= PROGRESS_BYTES_MIN;
         // A store that receives nothing does not know the meta leader, and reaches it only now and then.
-        let was_outdated = std::mem::replace(&mut store.was_outdated, report.epoch < map.epoch);
-        let may_have_restarted = was_silent && !was_outdated;
+        let was_faulty = std::mem::replace(&mut store.was_faulty, report.is_unfit || report.epoch < map.epoch);
+        let may_have_restarted = was_silent && !was_faulty;
         if is_sound || may_have_restarted || is_receiving {
             store.advanced_ns = now.boot_ns;
         }
-        if store.is_stuck(now, self.timeout_ns) {
+        if store.is_stuck(now, self.timeout_ns) || report.is_unreliable {
             store.avoided_until_ns = now.boot_ns + AVOIDED_TIMEOUTS * self.timeout_ns;
         }
         let is_full = report.space.is_some_and(|space| space.is_full);

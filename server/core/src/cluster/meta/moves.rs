@@ -75,17 +75,17 @@ fn plan(map: &mut ClusterMap, health: &Health, reports: &Reports, splits: &Split
         // A crowded node receives nothing anyway, and a closed one would not be relieved.
         node.closed |= health.unfit.contains(&node.id) && !health.crowded.contains(&node.id);
     }
-    let plan = meta_group::plan_all(map, without_unfit);
-    if !plan.moves.is_empty() {
-        return plan;
-    }
-    // A replica on an unfit node is better than none, and such a node must not stop the balancing among the others.
-    let mut plan = meta_group::plan_all(map, cluster);
     let is_useful =
         |step: &Move| step.reason < Reason::Rack || step.to.is_none_or(|to| !health.unfit.contains(&to.node));
-    plan.moves.retain(is_useful);
-    plan.batch.retain(is_useful);
-    plan
+    let plan_useful = |cluster| {
+        let mut plan = meta_group::plan_all(map, cluster);
+        plan.moves.retain(is_useful);
+        plan.batch.retain(is_useful);
+        plan
+    };
+    let plan = plan_useful(without_unfit);
+    // A replica on an unfit node is better than none, and such a node must not stop the balancing among the others.
+    if plan.moves.is_empty() { plan_useful(cluster) } else { plan }
 }
 
 /// The outcome of [`start`].

@@ -239,7 +239,9 @@ impl<T> Replica<T> {
             }
         }
         // A slow local disk must not use up the time of the other nodes.
-        let live = || write.targets.iter().filter(|target| target.has_counted || cx.is_live(target.member.store));
+        let live = || {
+            write.targets.iter().filter(|target| target.role != ReplicaRole::Joining && cx.is_live(target.member.store))
+        };
         let wait = || if live().count() + 1 >= write.quorum.into() { LIVE_OWNER_WAIT } else { HINT_AFTER };
         if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + wait().ns(cx.commit_time)) {
             self.writes.insert(id, write);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringkv_core::raft::LOG_TIME_AHEAD_MS;
 use ringkv_core::raft::{Delays, Input};
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{MemberId, Now};
+use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
 
 /// One round of balancing transfers one leadership per this many replicas. Each transfer briefly delays requests.
@@ -18,7 +18,7 @@ const REPLICAS_PER_TRANSFER: usize = 16;
 /// Minimum interval between two balancing transfers of one shard, ns. Each failed transfer doubles it, up to 6 times.
 const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
 /// The pause after all voters have failed to reach a learner, ns. The meta leader needs it to find that learner stuck.
-const ROTATION_INTERVAL_NS: u64 = 120_000_000_000;
+const ROTATION_INTERVAL_NS: u64 = 18_000_000_000;
 /// A transfer counts as failed if the leadership returns within this time, ns.
 const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
@@ -52,7 +52,7 @@ impl HealthHandler<'_> {
     /// Returns the replica that should take over from the leader in `slot`, if it is connected and healthy.
     ///
     /// That is the preferred leader of a settled shard. A moving shard keeps its leader, which is the source of the new
-    /// replica. But if the link to that replica fails while its node runs, the voters lead in turn.
+    /// replica. But if the link to that replica fails while its store seems sound, the voters lead in turn.
     fn next_leader(&self, now: Now, slot: Slot) -> Option<MemberId> {
         let replica = &self.shards[slot].replica;
         let info = self.env.map.shard(self.shards[slot].shard).filter(|_| replica.is_leader())?;
@@ -64,8 +64,8 @@ impl HealthHandler<'_> {
             return info.replicas.first().map(ReplicaInfo::member).filter(may_lead);
         }
         let config = replica.config();
-        let is_cut_off =
-            |it: &MemberId| !self.net.links.health(it.store).is_usable() && !self.env.is_down(it.store.node);
+        let is_sound = |store: StoreId| !self.env.is_down(store.node) && !self.health.monitor.calls_itself_unfit(store);
+        let is_cut_off = |it: &MemberId| !self.net.links.health(it.store).is_usable() && is_sound(it.store);
         let others = config.voters.iter().copied().filter(may_lead);
         let next = others.min_by_key(|&voter| (voter < replica.raft.id(), voter));
         next.filter(|_| now.boot_ns >= replica.leader_timers.next_rotation_ns && config.learners.iter().any(is_cut_off))

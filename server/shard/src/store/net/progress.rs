@@ -22,11 +22,13 @@ impl NetHandler<'_> {
     /// Reports progress to the clients that are uploading a large request, or whose requests may wait for the
     /// replication of one or for a slow majority. With `has_slow_request`, all clients that await a reply get a report.
     pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {
+        // The clients of an unfit store that leads nothing are better served by another replica.
+        if self.env.has_fault && !self.shards.iter().any(|state| state.replica.is_leader()) {
+            return;
+        }
         let led = self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
         let uncommitted_bytes: usize = led.map(|replica| replica.uncommitted_bytes()).sum();
-        // The clients of an unfit store that leads nothing are better served by another replica.
-        let is_needed = self.env.is_fit || self.shards.iter().any(|state| state.replica.is_leader());
-        let is_slow = is_needed && self.env.commit_time > CommitTime::from_ns(SLOW_NS);
+        let is_slow = self.env.commit_time > CommitTime::from_ns(SLOW_NS);
         self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 

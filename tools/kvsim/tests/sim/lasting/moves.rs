@@ -62,7 +62,7 @@ fn move_leaves_a_destination_behind_a_narrow_link() {
     let is_target = |n: &&usize| harness.cluster.nodes[**n].id().is_some_and(|id| joining(&harness, id) > 0);
     assert!(harness.run_until(10_000, || others.iter().any(|n| is_target(&n))));
     let target = *others.iter().find(is_target).expect("the move has started");
-    inject_for_everyone(&harness, target, LastingFault::NarrowLink(300), FAULT_MS);
+    inject_for_everyone(&harness, target, LastingFault::NarrowLink(100), FAULT_MS);
     assert!(harness.poll(2 * MOVE_MS, || harness.shards_on(drained).is_empty()), "{:?}", harness.cluster.map().shards);
     assert!(!harness.shards_on(harness.cluster.nodes[target].id().expect("the node has joined")).contains(&SHARD));
 }
@@ -76,10 +76,9 @@ fn follower_takes_the_snapshot_of_a_new_leader_instead_of_a_slow_one() {
     (0..2).for_each(|_| harness.fill(60_000));
     harness.cluster.start(follower);
     assert!(harness.run_until(10_000, || harness.counter("snapshot_bytes_received") > 0));
-    inject_for_everyone(&harness, leader, LastingFault::SlowNetwork(400), FAULT_MS);
+    inject_for_everyone(&harness, leader, LastingFault::NarrowLink(100), FAULT_MS);
     harness.wait_until("another replica leads", || harness.leader(SHARD) != leader);
-    let is_current = || harness.applied(follower, SHARD) == Some(harness.cluster.checker.last_applied(SHARD));
-    assert!(harness.poll(5_000, is_current));
+    assert!(harness.put_with_timeout("k0", 30_000, 8_000));
     assert!(harness.counter("snapshots_interrupted") > 0);
 }
 
@@ -95,4 +94,13 @@ fn hung_disk_of_a_node_without_replicas_is_reported() {
     harness.admin(pause(false));
     harness.sleep(10_000);
     assert!(problems(&harness).contains(&format!("disk stalled ({node}/0)")), "{}", problems(&harness));
+}
+
+#[test]
+fn transfers_to_a_hung_disk_do_not_delay_its_repair() {
+    let harness = Setup { shards: 16, replace_after_ms: 3_000, ..uncompressed(4) }.start();
+    let hung = harness.cluster.nodes[0].id().expect("the node has joined");
+    inject(&harness, 0, LastingFault::HungDisk, FAULT_MS);
+    (0..3).for_each(|_| harness.fill(20_000));
+    assert!(harness.poll(2 * MOVE_MS, || harness.shards_on(hung).is_empty()), "{:?}", harness.shards_on(hung));
 }

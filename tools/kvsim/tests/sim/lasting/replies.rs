@@ -68,3 +68,14 @@ fn distant_follower_does_not_hold_a_bounded_read() {
     assert!(matches!(result, Completion::Get(Ok(_))), "{result:?}");
     assert!(harness.counter("follower_reads_held") > 0);
 }
+
+#[test]
+fn owners_that_were_faulty_do_not_pass_a_write_on_to_one_that_is() {
+    let harness = Setup::eventual().start();
+    let [first, second, last] = harness.owners().map(|node| harness.machine(node));
+    inject(&harness, first, LastingFault::Cut(Direction::With(second)), 3_000);
+    inject(&harness, last, LastingFault::Cut(Direction::Both), 60_000);
+    harness.sleep(8_000);
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    assert_eq!(harness.add_sibling(&caller.eventual(harness.keyspace, "key"), "value"), 2);
+}

@@ -144,7 +144,7 @@ impl ReadHandler<'_> {
         let has_leader = replica.remote_leader().is_some();
         let proof = replica.reads.stale.freshness.proof(applied);
         // The commit time of an unfit store is no measure for the other replicas, which may answer at once.
-        let wait_ns = PROOF_WAIT.ns(if self.env.is_fit { self.env.commit_time } else { CommitTime::default() });
+        let wait_ns = PROOF_WAIT.ns(if self.env.has_fault { CommitTime::default() } else { self.env.commit_time });
         let mut newest_ns = None;
         for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;

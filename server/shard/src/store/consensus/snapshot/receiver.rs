@@ -128,7 +128,7 @@ impl SnapshotHandler<'_> {
         let uses_reserve = is_discarded || !self.has_space_for_tables(key);
         if self.awaits_parent(now, slot)
             || lacks_drop
-            || !self.can_receive(key, is_move)
+            || !self.can_receive(key, from, is_move)
             || (is_move && !self.has_space_for_tables(key))
             || (is_move && self.ask_previous_source(now, key, from, index))
         {
@@ -177,8 +177,8 @@ impl SnapshotHandler<'_> {
         self.snapshots.tick_by(now.boot_ns);
     }
 
-    fn is_fitter(&self, sender: MemberId, other: MemberId) -> bool {
-        self.env.unfit_peers.contains(&other.store) && !self.env.unfit_peers.contains(&sender.store)
+    pub(super) fn is_fitter(&self, one: MemberId, other: MemberId) -> bool {
+        self.env.unfit_peers.contains(&other.store) && !self.env.unfit_peers.contains(&one.store)
     }
 
     /// Ends a transfer because the log already holds the snapshot's last entry. Replication can continue after it.
@@ -193,12 +193,13 @@ impl SnapshotHandler<'_> {
         key.shard == ShardId::META || uses_reserve || self.wal.space.level == Level::Enough
     }
 
-    fn can_receive(&self, key: ReplicaKey, is_move: bool) -> bool {
+    fn can_receive(&self, key: ReplicaKey, from: MemberId, is_move: bool) -> bool {
         let snapshots = &self.snapshots;
         let receiver = snapshots.kept.get(&key).and_then(|kept| kept.receiver.as_ref());
         let is_writing = receiver.is_some_and(|receiver| Rc::strong_count(receiver) > 1);
         let is_blocked = is_writing || snapshots.incoming.contains_key(&key) || (is_move && self.are_moves_paused());
-        !is_blocked && has_free_slot(snapshots.incoming.values().map(|incoming| incoming.is_move), is_move)
+        let rivals = snapshots.incoming.values().filter(|other| !self.is_fitter(from, other.from));
+        !is_blocked && has_free_slot(rivals.map(|incoming| incoming.is_move), is_move)
     }
 
     /// After a leader change, asks the previous source for tables that reach `index`. Most of its tables are already

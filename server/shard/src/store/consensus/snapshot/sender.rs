@@ -114,7 +114,7 @@ impl SnapshotHandler<'_> {
         let is_move = outgoing.is_move;
         // The peer may have sent its request before it saw an offer that it is fetching now.
         let is_fetched = matches!(outgoing.phase, Phase::Offered(Offer { resend_ns: None, .. }));
-        is_fetched || ((is_running || self.can_send(is_move)) && self.offer_tables(now, slot, route))
+        is_fetched || ((is_running || self.can_send(to, is_move)) && self.offer_tables(now, slot, route))
     }
 
     fn outgoing_to(&mut self, now: Now, slot: Slot, to: MemberId) -> &mut Outgoing {
@@ -133,9 +133,11 @@ impl SnapshotHandler<'_> {
         outgoing
     }
 
-    fn can_send(&self, is_move: bool) -> bool {
-        let running = self.snapshots.outgoing.values().filter(|outgoing| outgoing.is_running());
-        has_free_slot(running.map(|outgoing| outgoing.is_move), is_move)
+    fn can_send(&self, to: MemberId, is_move: bool) -> bool {
+        let running = self.snapshots.outgoing.iter().filter(|(_, outgoing)| outgoing.is_running());
+        // A transfer to an unfit store may never end, and must not delay the repair that replaces that store.
+        let rivals = running.filter(|((_, other), _)| !self.is_fitter(to, *other));
+        has_free_slot(rivals.map(|(_, outgoing)| outgoing.is_move), is_move)
     }
 
     fn set_phase(&mut self, route: Route, phase: Phase) {
@@ -196,10 +198,10 @@ impl SnapshotHandler<'_> {
             }
             (&mut Phase::Queued { from_ns }, Some(peer)) => {
                 let is_due = now.boot_ns >= from_ns && !is_paused && self.net.links.is_up(route.1.store);
-                if is_due && !self.can_send(is_move) {
+                if is_due && !self.can_send(route.1, is_move) {
                     self.end_unanswered_round(now, route.1);
                 }
-                if is_due && self.can_send(is_move) {
+                if is_due && self.can_send(route.1, is_move) {
                     self.begin_round(now, slot, route);
                     self.prepare_offer(now, slot, route, peer.matched, false);
                 }

@@ -141,7 +141,7 @@ impl ReplyHandler<'_> {
         self.net.conns.count_reply_bytes(reply_to.tenant, map_bytes);
         let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + map_bytes);
         // A client's probe thus tells it to prefer other owners of the eventual shards.
-        let leader = (!self.env.is_fit).then_some(self.env.config.id);
+        let leader = self.env.has_fault.then_some(self.env.config.id);
         StatusHeader { leader, ..self.status_header(None, Status::Ok) }.encode(0, &mut reply);
         let Some(Conn { role, principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
         if epoch < self.env.map.epoch {

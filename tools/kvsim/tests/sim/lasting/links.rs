@@ -1,0 +1,93 @@
+//! Faults of single links, and links to the clients that carry only a part of the data.
+
+use super::fitness::inject_for_everyone;
+use super::{failed_puts, inject, leaders, setup, start};
+use crate::harness::{MS, SHARD, Setup};
+use kvsim::faults::lasting::{Direction, LastingFault};
+use kvsim::world::net::PacketFilter;
+use ringkv_session::{Command, Completion, ReadLevel};
+use ringkv_wire::hello::Link;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::admin;
+
+/// Outlasts each test.
+const FAULT_MS: u64 = 300_000;
+
+#[test]
+fn leader_steps_down_if_one_follower_is_cut_off_and_the_other_gets_no_appends() {
+    let harness = start(setup());
+    inject(&harness, 0, LastingFault::Cut(Direction::With(2)), FAULT_MS);
+    inject(&harness, 0, LastingFault::Filter(Direction::To(1), PacketFilter::Of(Link::Append)), FAULT_MS);
+    harness.sleep(5_000);
+    assert_eq!((leaders(&harness, 0), failed_puts(&harness, 10, 3_000)), (0, 0));
+}
+
+#[test]
+fn split_ends_although_its_leader_cannot_reach_the_meta_leader() {
+    let harness = start(setup());
+    let meta_leader = harness.leader(ShardId::META);
+    let other = (meta_leader + 1) % 3;
+    let shards = Vec::from_iter(harness.serving_shards().into_iter().filter(|&it| harness.leader(it) == other));
+    inject(&harness, other, LastingFault::Cut(Direction::With(meta_leader)), FAULT_MS);
+    harness.sleep(5_000);
+    let mut has_led_child = false;
+    for shard in shards {
+        harness.admin(admin::Command::Split(shard));
+        assert!(harness.poll(25_000, || harness.cluster.map().shard(shard).is_none()), "{shard} stays");
+        let children = harness.cluster.map().children_of(shard).expect("the shard has split");
+        has_led_child |= children.into_iter().any(|child| harness.leader(child) == other);
+    }
+    assert!(has_led_child);
+}
+
+#[test]
+fn first_map_comes_from_another_seed_if_one_only_shakes_hands() {
+    let harness = start(setup());
+    inject_for_everyone(&harness, 0, LastingFault::Filter(Direction::In, PacketFilter::Of(Link::Control)), FAULT_MS);
+    for _ in 0..20 {
+        let client = harness.clients.new_caller(harness.cluster.net.add_machine(), Some(1_000)).client;
+        let result = harness.run(async move { client.call(Command::Map, 900, None).await });
+        assert!(matches!(result, Completion::Map(Ok(_))), "{result:?}");
+    }
+}
+
+#[test]
+fn large_reply_on_a_narrow_link_is_fetched_from_the_next_leader() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    assert!(harness.put("k0", 2 << 20));
+    let leader = harness.leader(SHARD);
+    harness.cluster.net.set_narrow(harness.cluster.nodes[leader].machine, Some(37_500));
+    let caller = harness.caller.clone();
+    let get = harness.spawn(async move { caller.get("k0", 10_000, ReadLevel::Linearizable).await });
+    harness.sleep(200);
+    inject(&harness, leader, LastingFault::Cut(Direction::Both), FAULT_MS);
+    assert!(harness.wait_for(get));
+}
+
+#[test]
+fn large_reply_arrives_on_the_narrow_link_of_a_client() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    assert!(harness.put("k0", 300_000));
+    let machine = harness.cluster.net.add_machine();
+    harness.cluster.net.set_narrow(machine, Some(37_500));
+    let caller = harness.new_caller(machine);
+    assert!(harness.run(async move { caller.get("k0", 20_000, ReadLevel::Linearizable).await }));
+}
+
+#[test]
+fn pause_during_a_handshake_lengthens_no_timeout() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let caller = harness.clients.new_caller(harness.cluster.net.add_machine(), Some(1_000));
+    let exec = &harness.cluster.exec;
+    exec.run_ready();
+    caller.client.pause(true);
+    let client = caller.client.clone();
+    exec.run_at(exec.now_ns() + 3_000 * MS, move || client.pause(false));
+    let get = |timeout_ms| {
+        let caller = caller.clone();
+        harness.run(async move { caller.get("k0", timeout_ms, ReadLevel::Linearizable).await })
+    };
+    assert!(get(10_000));
+    inject(&harness, harness.leader(SHARD), LastingFault::Paused, FAULT_MS);
+    assert!(get(3_000));
+}
