@@ -14,7 +14,8 @@ use ringkv_wire::ids::{Now, StoreId};
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
 const PROGRESS_NS: u64 = 1_500_000_000;
 /// The least silence that closes a connection with an eventual increment, whose outcome would be unknown, or one that
-/// has just replaced another, whose store may only be slow. It covers two retransmissions of TCP, or two progress reports.
+/// has just replaced another, whose store may only be slow. It covers two retransmissions of TCP, or two progress
+/// reports.
 const PATIENT_SILENCE_NS: u64 = 1_000_000_000;
 /// Replies *trickle* below 1 Mbit/s.
 const TRICKLE_NS_PER_BYTE: u64 = 8_000;
@@ -64,8 +65,8 @@ impl FailureHandler<'_> {
         }
     }
 
-    /// Returns whether the replies on `key` have only begun to trickle. If the store's link is narrow, other replicas have
-    /// taken over. If that of the client is, the requests return and must get their time.
+    /// Returns whether the replies on `key` have only begun to trickle. If the store's link is narrow, other replicas
+    /// have taken over. If that of the client is, the requests return and must get their time.
     fn may_leave_slow_store(&mut self, now: Now, key: ConnKey) -> bool {
         let store = self.conns.table.get(&key).and_then(|conn| conn.store).filter(|_| !self.has_increment(key));
         let Some(reach) = store.and_then(|store| self.conns.stores.get_mut(&store)) else { return false };

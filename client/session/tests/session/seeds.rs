@@ -18,7 +18,13 @@ fn seeds_are_tried_until_one_gives_a_map() {
     w.down.clear();
     let request = w.request_after_ms(2_500);
     w.reject(&request, Status::Starting, None);
-    let request = w.request_after_ms(2_000);
+    // Several seeds are asked at a time, so the earlier requests may have timed out.
+    w.requests.clear();
+    let request = (0..20).find_map(|_| {
+        w.advance_ms(100);
+        w.requests.pop_back()
+    });
+    let request = request.expect("another seed is asked within 2 s");
     w.auto_map_replies = true;
     w.unresponsive.clear();
     let map = w.submit(Command::Map);

@@ -113,6 +113,7 @@ pub fn meta() -> Vec<Vec<u8>> {
         awaits_redundancy: true,
         is_unreliable: true,
         is_unfit: true,
+        lost_peers: Vec::new(),
         is_unreachable: false,
         rewriting: vec![shard],
         clock: Some(clock),

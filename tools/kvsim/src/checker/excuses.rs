@@ -7,14 +7,14 @@
 //!
 //! - Any call, digest or admin command may fail during the random faults, which may leave no majority
 //!   (`workload/history.rs`, `faults/operator.rs`, `sim/recovery.rs`).
-//! - Gap: no page of an eventual scan or of the workload's snapshots, and no final read of a counter, has to succeed.
-//!   Only their results are checked (`checker/promise.rs`, `workload/counters.rs`).
-//! - A closure may end with 4 conflicts, because transactions are optimistic. Gap: a final audit that has a conflict
-//!   passes without a check (`workload/transactions.rs`, `workload/transactions/lists.rs`).
+//! - A page of the workload's snapshots is promised only if all its stores are sound, because any of them may have the
+//!   last pin (`checker/promise.rs`).
+//! - A closure of the workload may end with 4 conflicts, because transactions are optimistic
+//!   (`workload/transactions.rs`).
 //! - A snapshot may lose its pins, because they end with their process or lease. Gap: no such cause is required
 //!   (`workload/snapshot.rs`).
-//! - A split or a new keyspace may be refused, for example on a full disk. Gap: the reason is not checked
-//!   (`faults/operator/split.rs`, `faults/schema.rs`).
+//! - A split or a new keyspace may be refused for a lack of space, nodes or working replicas, if the run has had such a
+//!   fault (`faults/operator.rs`).
 //! - The put after the faults may be repeated for 10 s, because a clock jump can invalidate its expiry. The last write
 //!   for the watches may fail, since that put has tested availability (`sim/recovery.rs`).
 //! - A watch may end once its retention is over or was turned off, because its records are gone (`workload/watch.rs`).
@@ -25,19 +25,20 @@
 //! - A promised call may take 3 s, because a slow leader keeps its shards for a while. While one shard lacks a
 //!   majority, only the keys of the probes are promised in its pool, because its transactions may lock any other key. A
 //!   call of a paused client may miss its deadline (`checker/promise.rs`).
-//! - A shard's term may rise by 1 for leader balancing, and freely during a move. A move may wait for a silent target
-//!   until that is replaced (`sim/progress.rs`).
+//! - A shard's term may rise by 1 for each preferred leader, and freely during a move. A move may wait for a silent
+//!   target until that is replaced. If all disks are slow, it may last while snapshots advance (`sim/progress.rs`).
 //! - Gap: in the progress phase, no verification has to finish, and no repair has to start. The admin command avoids
 //!   faulty nodes, because the real admin client does not run (`sim/progress.rs`, `sim/progress/probes.rs`).
 //! - The status need not name the ends of a single faulty link, because nothing may need that link (`sim/progress.rs`).
 //! - With wrong clocks, a retry may outrank its first attempt, and a write may lose against a purged delete. A first
 //!   attempt keeps 1 later write and a retry 2, which bounds an object. Gap: only a script requires that the retry of a
 //!   removed sibling or element adds nothing (`checker/eventual/retries.rs`, `checker/eventual/writes.rs`).
-//! - The status need not name a node if all nodes are slow, if it hosts no replica, or if its narrow or filtered
-//!   link suffices for the load, because it does not stand out.
-//!   Gap: it may also name sound nodes (`sim/progress.rs`).
-//! - An eventual call is not promised if its quorum or its chosen coordinator needs a faulty node
-//!   (`checker/promise.rs`).
+//! - The status need not name a node if most of its peers are faulty too, if it hosts no replica, or if its narrow or
+//!   filtered link suffices for the load, because it does not stand out. It may name either end of a faulty link
+//!   (`sim/progress.rs`).
+//! - An eventual call is not promised if its quorum, its chosen coordinator or its client's pending update of the key
+//!   needs a faulty node. It may be refused for a context that has not spread yet, or as a retry beside a write from a
+//!   wrong clock (`checker/promise.rs`, `workload/client.rs`).
 //! - [`Excuse::WrongClocks`]: after a start with a wrong clock or a step of 1 s, log time, TTLs and the order of lock
 //!   waiters are not compared with real time. A cluster cannot tell downtime from a wrong clock. Gap: one node
 //!   suffices, for the rest of the run (`faults/clock.rs`, `world/cluster/process.rs`, `workload/lock.rs`).
@@ -61,8 +62,7 @@
 //!   because its files may be unreadable (`world/cluster.rs`, `checker/settled.rs`, `checker/calls/transactions.rs`).
 //! - Gap: a store counts as corrupt until its reset, even after a repair of its tables. After lost or misdirected I/O,
 //!   all stores of the node do so until it is wiped (`world/cluster/damage.rs`).
-//! - A store may fail and reopen after a disk error. Gap: one error excuses all stores for the rest of the run
-//!   (`faults/disk.rs`, `world/cluster.rs`).
+//! - The stores of a node may fail and reopen from an error of its disk until 10 s after that is healed (`faults.rs`).
 //! - [`Excuse::LostNode`]: an eventual write that only a wiped or forcibly removed node holds may be lost. A tombstone
 //!   that names a lost write may stay, because no `seen` can cover it (`checker/eventual/audit.rs`).
 //! - A damaged replica or a newcomer may be deleted with the last copy of a write, and a damaged leaver need not hand
@@ -77,13 +77,15 @@
 //!   own time (`checker/raft/digests.rs`, `checker/eventual.rs`).
 //! - Resource bounds are sampled once per second, with slack for the work in flight. A WAL is bounded only when idle,
 //!   because it grows for lagging followers (`checker/bounds.rs`, `world/cluster.rs`).
-//! - On small disks, a shard must accept writes only if a greedy search, which respects the racks, fits the live data
-//!   into 75% of the space below the low watermarks. Tables also hold dead data. If other replicas would have to
+//! - A node with a small disk is not sound above its low watermark, or while its discarded tree would not fit below
+//!   that (`sim/disk_space/mixed.rs`).
+//! - With `placement`, a shard must accept writes only if a greedy search, which respects the racks, fits the live
+//!   data into 75% of the space below the low watermarks. Tables also hold dead data. If other replicas would have to
 //!   make room, the status must name the lack of space instead (`sim/disk_space/placement.rs`).
 //! - While a node is down, the moves of its shards may wait for it. A shard without a placement may then also refuse
 //!   deletes, because a replica that does not fit is no part of a majority (`sim/disk_space/rest.rs`,
 //!   `sim/disk_space/data.rs`).
-//! - Gap: a graceful shutdown need not end. The node is killed after 3 s (`world/cluster.rs`).
+//! - A graceful shutdown need not end in time on a paused node or a slow disk (`world/cluster.rs`).
 //! - The checker does not follow an accident, because it knows only one history. Only the status, the digests and the
 //!   writes with a full quorum are checked (`sim/accidents.rs`, `sim/accidents/ledger.rs`).
 //! - An unwitnessed rollback, a recovery and a fork may lose recent writes and tear their transactions, because the
@@ -116,15 +118,16 @@
 //! - The operator keeps enough nodes for each pool, and runs one procedure per machine or setting, so that the cluster
 //!   can settle (`faults/operator.rs`, `faults/membership.rs`).
 //! - No fault hits the machines of the probes, which must reach every node. Seed names never change, so that clients
-//!   can find the cluster. Gap: the operator's links only get late requests (`workload/stale_read_probe.rs`,
-//!   `world/cluster/addresses.rs`, `faults/net.rs`).
+//!   can find the cluster (`workload/stale_read_probe.rs`, `world/cluster/addresses.rs`).
 //! - The sound nodes of the progress phase have no random stalls, because their shards must serve without elections. No
 //!   fault is left between a client and only one node, because no node forwards requests (`sim/progress.rs`,
 //!   `faults.rs`).
-//! - Gap: if all nodes are slow, then only in one way: up to 400 ms per link, 600 ms per disk operation, or 12% of the
-//!   CPU. Only the probes run, and write 1 byte (`faults/lasting.rs`, `sim/progress/probes.rs`).
+//! - If all nodes are slow, then by up to 400 ms per link, 600 ms per disk operation, and 88% of the CPU time. Only the
+//!   probes run, and write 1 byte unless only the links are slow, because more would be an overload
+//!   (`faults/lasting.rs`, `sim/progress/probes.rs`).
 //! - A small disk grows with its manifests, whose bound of 1 MiB no limit scales down (`sim/disk_space.rs`).
-//! - Gap: small disks meet one outage, restart or join, and no random fault or split (`sim/disk_space/script.rs`).
+//! - The search for a placement must know all data, so it meets only one outage, restart or join. Small disks meet the
+//!   random faults without it (`sim/disk_space/script.rs`).
 //! - A run has one accident, on a healthy cluster, so that each loss has one cause. If a shard cannot lose a replica,
 //!   it is a recovery or a fork. Gap: a rollback comes at least 1 s after the writes that it undoes, and never on slow
 //!   disks (`sim/accidents.rs`).

@@ -132,7 +132,8 @@ impl Simulation {
     }
 }
 
-/// Keeps the promise informed of the sound nodes. The operator's procedures may stop and start some, and disks may fill.
+/// Keeps the promise informed of the sound nodes. The operator's procedures may stop and start some, and disks may
+/// fill.
 async fn follow_nodes(cluster: Rc<Cluster>, faulty: BTreeSet<usize>, allowance_ms: u64, until_ns: u64) {
     while cluster.exec.now_ns() < until_ns {
         let is_sound = |&n: &usize| !faulty.contains(&n) && faults::is_intact(&cluster, n);

@@ -11,6 +11,7 @@ use ringkv_session::{
     SessionConfig, SessionStats,
 };
 use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent};
+use ringkv_wire::ids::KeyspaceId;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -40,6 +41,8 @@ struct Inner {
     checker: OnceCell<Rc<Checker>>,
     /// The number of times that the process was paused.
     pauses: Cell<u64>,
+    /// The number of eventual updates of each key that are pending, and that the promise does not cover.
+    unpromised: RefCell<BTreeMap<(KeyspaceId, Bytes), i64>>,
 }
 
 /// The request window of 25% of the clients. Even a light workload fills it, which makes the session open extra
@@ -77,6 +80,7 @@ impl Client {
             calls: RefCell::default(),
             checker: OnceCell::new(),
             pauses: Cell::new(0),
+            unpromised: RefCell::default(),
         };
         let client = Client(Rc::new(inner));
         let driver = client.clone();
@@ -120,10 +124,22 @@ impl Client {
     /// Submits a call and waits for its completion.
     pub async fn submit(&self, mut call: Call) -> Completion {
         let Some(checker) = self.0.checker.get() else { return self.run(call).await };
-        let promised = checker.promise_call(&mut call);
+        let updated = match &call.command {
+            Command::Eventual(call) if call.update().is_some() => Some((call.keyspace, call.key.clone())),
+            _ => None,
+        };
+        // The updates of a key keep their order, so one that needs a faulty node delays the later ones.
+        let is_blocked = |key| self.0.unpromised.borrow().get(key).is_some_and(|calls| *calls > 0);
+        let promised = if updated.as_ref().is_some_and(is_blocked) { None } else { checker.promise_call(&mut call) };
+        let unpromised = updated.filter(|_| promised.is_none());
+        let count = |change| {
+            unpromised.iter().for_each(|key| *self.0.unpromised.borrow_mut().entry(key.clone()).or_default() += change)
+        };
+        count(1);
         let pauses = self.0.pauses.get();
         let pending = checker.begin_call(&call);
         let completion = self.run(call).await;
+        count(-1);
         checker.end_call(pending, &completion);
         if let Some(promised) = promised.filter(|_| self.0.pauses.get() == pauses) {
             checker.judge_call(promised, self.0.host.machine(), &completion);

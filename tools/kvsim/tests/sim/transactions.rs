@@ -59,6 +59,16 @@ impl Flaw for Port {
 
     fn on_transaction(&self, from: StoreId, message: &mut Message) -> bool {
         self.network.messages.borrow_mut().push((from, message.clone()));
+        // A sender tries a relay after a loss, so the rules must also see the messages that take one.
+        let envelope = message.clone();
+        let sender = if let Body::Relayed { from, .. } = envelope.body { from } else { from };
+        if let Body::Relay { body, .. } | Body::Relayed { body, .. } = &mut message.body {
+            let mut inner = Message { body: (**body).clone(), ..envelope };
+            if !self.on_transaction(sender, &mut inner) {
+                return false;
+            }
+            **body = inner.body;
+        }
         self.bug.on_transaction(from, message)
             && self.network.rule.borrow().as_ref().is_none_or(|rule| rule(from, message))
     }

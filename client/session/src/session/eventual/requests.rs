@@ -17,8 +17,8 @@ use ringkv_wire::status::Status;
 
 /// Maximum number of requests in flight per connection. Queries share the count, and keep room beyond this limit.
 const CONN_WINDOW: usize = 256;
-/// An increment or a scan is sent only to a store that has shown its fitness within this time, and otherwise waits for a
-/// probe. An increment whose reply is lost cannot be sent again, and an unfit store does not decline a scan.
+/// An increment or a scan is sent only to a store that has shown its fitness within this time, and otherwise waits for
+/// a probe. An increment whose reply is lost cannot be sent again, and an unfit store does not decline a scan.
 pub(super) const IDLE_MAX_NS: u64 = 1_000_000_000;
 /// Maximum time for which the session waits for the reply to an increment, beyond the attempt timeout.
 const INCREMENT_WAIT_MAX_MS: u64 = 60_000;

@@ -299,8 +299,8 @@ impl Group {
 
     /// Returns the input with which a leader should yield now, if another voter would do better.
     ///
-    /// Only an unable leader yields to a voter for which `is_staying` is false. If no transfer succeeds, a faulty leader
-    /// steps down, provided that the others can elect a better one without it.
+    /// Only an unable leader yields to a voter for which `is_staying` is false. If no transfer succeeds, a faulty
+    /// leader steps down, provided that the others can elect a better one without it.
     pub fn yield_step(
         &mut self,
         now_ns: u64,

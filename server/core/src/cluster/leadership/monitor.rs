@@ -170,8 +170,8 @@ impl Monitor {
 
     /// Returns the delay for which this store's own network is to blame.
     ///
-    /// That is the round trip to the nearest other node. A single slow link has no guilty end, but transactions cross it
-    /// while both ends lead. The node with the higher ID therefore takes the blame for it.
+    /// That is the round trip to the nearest other node. A single slow link has no guilty end, but transactions cross
+    /// it while both ends lead. The node with the higher ID therefore takes the blame for it.
     fn network_ns(&self, own: NodeId) -> u64 {
         let heard = || self.peers.iter().filter(|(store, peer)| store.node != own && peer.state().is_some());
         // A peer with a stalled link may send no echoes, so its round trip is the last choice.

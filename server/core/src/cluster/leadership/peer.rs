@@ -30,7 +30,8 @@ pub(super) const REPORTED_NS_MAX: u64 = u64::MAX >> 8;
 /// What to do with the links to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Send a probe on the append and bulk links, with this many bytes on the bulk link. It does not arrive if earlier data is stuck.
+    /// Send a probe on the append and bulk links, with this many bytes on the bulk link. It does not arrive if earlier
+    /// data is stuck.
     Send(usize),
     /// Open those two links anew.
     Reconnect,

@@ -31,8 +31,8 @@ pub(in crate::store) struct Pin {
     /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
     pub(in crate::store) was_last: bool,
     tenant: Tenant,
-    /// 0 unless other pins had used up the memory before this one. It is then dropped first, so it cannot displace them.
-    /// The more pins of the shard its tenant had, the higher the rank, and the sooner it is dropped.
+    /// 0 unless other pins had used up the memory before this one. It is then dropped first, so it cannot displace
+    /// them. The more pins of the shard its tenant had, the higher the rank, and the sooner it is dropped.
     eviction_rank: usize,
     /// The start of the lease, boot ns.
     renewed_ns: u64,

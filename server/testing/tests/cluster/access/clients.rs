@@ -55,7 +55,7 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
 
 #[test]
 fn contended_reader_gets_no_turn_and_is_advised_to_use_a_snapshot() {
-    let secured = Secured::start(1);
+    let secured = Secured::start(3);
     let writer = secured.client(secured.admin_token(), "orders").unwrap();
     let reader = secured.client(secured.create_token("reader", "read:orders", None), "orders").unwrap();
     // With a turn, the put would wait until the run had committed.

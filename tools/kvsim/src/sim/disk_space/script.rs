@@ -45,7 +45,8 @@ pub struct DiskSpacePlan {
 }
 
 impl Plan {
-    /// Returns the plan of a run that checks the placement. A brief eventual workload without faults precedes the phase.
+    /// Returns the plan of a run that checks the placement. A brief eventual workload without faults precedes the
+    /// phase.
     pub(crate) fn with_placement(seed: u64, options: &Options, features: Features) -> Plan {
         let rng = SimRng::new(seed, Stream::Plan, 30);
         let options = Options {

@@ -113,8 +113,8 @@ impl SnapshotHandler<'_> {
         if !replica.raft.needs_snapshot(index, index_term) && !self.can_repair_from(slot, index, index_term) {
             return self.send_not_needed(slot, from, snapshot, index);
         }
-        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence, unless
-        // they are fitter. The commits of a new leader may depend on this replica.
+        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence,
+        // unless they are fitter. The commits of a new leader may depend on this replica.
         let gives_way = |old: &IncomingSnapshot| {
             old.from == from || self.is_fitter(from, old.from) || now.boot_ns >= old.heard_ns + DISPLACE_NS
         };
