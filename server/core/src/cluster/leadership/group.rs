@@ -310,7 +310,10 @@ impl Group {
     ) -> Option<Input> {
         let own = self.view.priority;
         // On slow disks, a problem must last longer than the election would. A full disk does not pass by itself.
-        let excess_ns = self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS);
+        // The majority that this store reaches may include its own disk, which the election would not need.
+        let others = raft.config().1.voters.iter().filter_map(|voter| monitor.peers.get(&voter.store)?.state());
+        let sync_ns = others.map(|state| state.sync_ns).fold(self.view.delays.sync_ns, u64::min);
+        let excess_ns = sync_ns.saturating_sub(SLOW_SYNC_NS);
         let is_full = own == Priority::LowSpace || monitor.state().is_low_on_space;
         let patience_ns = if is_full { 0 } else { (PATIENCE_FACTOR * excess_ns).min(PATIENCE_NS_MAX) };
         if raft.role() != Role::Leader || own == Priority::Fit {

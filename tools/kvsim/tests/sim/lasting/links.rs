@@ -91,3 +91,14 @@ fn pause_during_a_handshake_lengthens_no_timeout() {
     inject(&harness, harness.leader(SHARD), LastingFault::Paused, FAULT_MS);
     assert!(get(3_000));
 }
+
+#[test]
+fn leaders_leave_a_hung_disk_although_one_follower_is_cut_off() {
+    let harness = start(setup());
+    inject(&harness, 0, LastingFault::Cut(Direction::With(2)), FAULT_MS);
+    harness.sleep(3_000);
+    assert!(leaders(&harness, 0) > 0);
+    inject(&harness, 0, LastingFault::HungDisk, FAULT_MS);
+    harness.sleep(7_000);
+    assert_eq!(failed_puts(&harness, 10, 3_000), 0);
+}
