@@ -41,6 +41,8 @@ pub enum MetaMessage {
     Time(ClockReading),
     /// The meta leader asks for a report at once.
     RollCall,
+    /// The meta leader says that some store may yet deliver eventual writes that it holds outside the owners.
+    Undelivered,
     /// The meta leader plans a recovery, and asks for a [`MetaMessage::Replicas`] with this ticket.
     Describe(Ticket),
     /// The reply to [`MetaMessage::Describe`].

@@ -56,13 +56,15 @@ pub struct VersionMismatch {
 pub enum Feature {
     /// The sweeps of change logs, which add a kind of entry and a flag in the watch settings.
     Sweeps,
+    /// The meta message about undelivered eventual writes.
+    Undelivered,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::Sweeps => 13,
+            Feature::Sweeps | Feature::Undelivered => 13,
         }
     }
 }

@@ -206,7 +206,7 @@ fn admin_replies_match_their_golden_text() {
 
 const SIZE: KeyspaceSize = KeyspaceSize { keyspace: KeyspaceId(3), shard: ShardId(0x0100_0002), bytes: 9 };
 
-fn further_meta_messages() -> [(MetaMessage, &'static str); 5] {
+fn further_meta_messages() -> [(MetaMessage, &'static str); 6] {
     let profile = NodeInfo::new(NodeId(5), "db1:7400".parse().expect("a valid address"), 2).profile();
     let report = StoreReport {
         profile: Some(NodeProfile { key: Some(NodeKey([0xab; 32])), versions: (10, 11), ..profile }),
@@ -234,6 +234,7 @@ fn further_meta_messages() -> [(MetaMessage, &'static str); 5] {
             MetaMessage::Request(request, None),
             r#"{"request":[{"id":7,"command":"record_backup","ticket":{"term":2,"issued_ns":5}},null]}"#,
         ),
+        (MetaMessage::Undelivered, r#""undelivered""#),
         (MetaMessage::RollCall, r#""roll_call""#),
         (MetaMessage::Redundant, r#""redundant""#),
         (

@@ -136,6 +136,7 @@ pub struct Controller {
     passes: u64,
     /// The health at the last pass.
     health: Health,
+    may_have_undelivered: bool,
     /// Whether the last pass had commands, and therefore did not plan.
     is_plan_deferred: bool,
     reports: Reports,
@@ -173,6 +174,7 @@ impl Controller {
             next_query_ns: 0,
             passes: 0,
             health: Health::default(),
+            may_have_undelivered: false,
             is_plan_deferred: false,
             is_balanced: false,
             unplaced: Vec::new(),
@@ -327,6 +329,8 @@ impl Controller {
 
     fn assess(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Health {
         let mut health = self.reports.health(&self.map, now, is_down);
+        self.may_have_undelivered =
+            self.map.has_eventual_pool() && self.reports.may_have_undelivered(&self.map, &health);
         self.reports.judge_space(&self.map, now, &mut health);
         health
     }
@@ -334,6 +338,11 @@ impl Controller {
     /// Returns whether `next` has a change. Clones share their shards, so unchanged ones cost nothing.
     fn differs(&self, next: &ClusterMap) -> bool {
         *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) }
+    }
+
+    /// Returns whether some store may hold hints or unlisted eventual replicas, as of the last poll.
+    pub fn may_have_undelivered(&self) -> bool {
+        self.may_have_undelivered
     }
 
     /// Returns a store of each node that reports, but to which the meta leader cannot connect.

@@ -32,6 +32,8 @@ pub struct Reporter {
     has_news: bool,
     /// Whether the meta leader has confirmed, since the store opened, that no replica remains to be rebuilt.
     pub is_redundant: bool,
+    /// The last time at which the cluster may have had undelivered eventual writes, boot ns.
+    pub undelivered_ns: u64,
     /// The revisions that groups led by this store have reached.
     settled: BTreeMap<ShardId, u64>,
 }
@@ -88,6 +90,9 @@ impl Reporter {
         if is_due {
             self.next_report_ns = now_ns + RETRY_NS;
             self.misses += 1;
+            if !self.has_leader() {
+                self.undelivered_ns = now_ns;
+            }
         }
         let candidate = if is_searching && is_due { self.next_candidate(map, is_large, random) } else { None };
         self.leader.into_iter().chain(candidate.filter(|&candidate| Some(candidate) != self.leader)).collect()

@@ -19,6 +19,10 @@ pub trait Peers {
     fn health(&self, store: StoreId) -> LinkHealth;
     /// Returns whether gossip has declared `node` down.
     fn is_suspected(&self, node: NodeId) -> bool;
+    /// Returns the last time at which a store may have held writes outside the owners, boot ns.
+    fn undelivered_ns(&self) -> u64 {
+        0
+    }
     /// Returns whether the links to `store` have been stalled for the replacement delay.
     fn is_lost(&self, _store: StoreId) -> bool {
         false

@@ -121,7 +121,11 @@ impl ClusterHandler<'_> {
         let lineage = &self.integrity.lineage;
         let is_for_reporter = matches!(
             message,
-            MetaMessage::Leader(_) | MetaMessage::Redundant | MetaMessage::Time(_) | MetaMessage::RollCall
+            MetaMessage::Leader(_)
+                | MetaMessage::Redundant
+                | MetaMessage::Time(_)
+                | MetaMessage::Undelivered
+                | MetaMessage::RollCall
         );
         let may_go_back = is_for_reporter
             && self.net.links.is_one_of_many(to)
@@ -167,6 +171,7 @@ impl ClusterHandler<'_> {
             }
             // The event loop passes digests to the verifier.
             MetaMessage::Digest(_) => {}
+            MetaMessage::Undelivered => self.cluster.reporter.undelivered_ns = now.boot_ns,
             MetaMessage::RollCall => {
                 self.cluster.reporter.report_now();
                 self.cluster.wake();

@@ -53,6 +53,8 @@ pub(super) struct Env {
     pub(super) unfit_peers: BTreeSet<StoreId>,
     /// The peers whose links have been stalled for the replacement delay.
     pub(super) lost_peers: Vec<StoreId>,
+    /// The last time at which the cluster may have had undelivered eventual writes, boot ns.
+    pub(super) undelivered_ns: u64,
     pub(super) memory: Memory,
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
     pub(super) failed: Option<StorageError>,

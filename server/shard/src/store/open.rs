@@ -207,6 +207,7 @@ async fn try_open(
         clock,
         commit_time: Default::default(),
         has_fault: false,
+        undelivered_ns: 0,
         lost_peers: Vec::new(),
         unfit_peers: Default::default(),
         stop_by_ns: None,

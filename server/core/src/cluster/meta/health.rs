@@ -384,6 +384,12 @@ impl Reports {
         info.store_ids().all(|store| report(store).is_some_and(|report| report.epoch >= epoch && is_empty(report)))
     }
 
+    /// Returns whether a store has undelivered eventual writes, is down, or may not know that it is no owner any more.
+    pub fn may_have_undelivered(&self, map: &ClusterMap, health: &Health) -> bool {
+        let mut heard = self.stores.iter().filter(|(store, _)| !health.silent.contains(&store.node));
+        !health.down.is_empty() || heard.any(|(_, it)| it.report.has_undelivered || it.report.epoch < map.epoch)
+    }
+
     /// Returns the highest epoch of a map that its store doubts, or 0.
     pub fn doubted_epoch(&self) -> u64 {
         self.stores.values().filter(|it| it.report.doubts_map).map(|it| it.report.epoch).max().unwrap_or(0)

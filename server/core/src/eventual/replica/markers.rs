@@ -39,7 +39,7 @@ impl Ages {
 pub(super) struct Markers {
     /// The last boot time at which any key got a marker.
     added_ns: u64,
-    /// The ages since the last time at which a node was dead.
+    /// The ages since the last time at which a node was dead, or writes were undelivered.
     pub ages: Ages,
 }
 

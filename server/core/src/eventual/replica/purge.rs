@@ -157,8 +157,9 @@ impl<T> Replica<T> {
             return;
         }
         self.purge.due_ns = cx.now.boot_ns + INTERVAL_NS;
-        // A dead node is no longer an owner, but may return with the item of a cancelled attempt.
-        if cx.map.nodes.iter().any(|node| node.state == NodeState::Dead) {
+        // A dead node or a replaced replica is no longer an owner, but may return with the item of a cancelled attempt.
+        let has_undelivered = cx.now.boot_ns < cx.peers.undelivered_ns() + 2 * INTERVAL_NS;
+        if has_undelivered || cx.map.nodes.iter().any(|node| node.state == NodeState::Dead) {
             self.markers.ages = Ages::default();
         }
         let seen = &self.journal.state().seen;

@@ -7,6 +7,7 @@ use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::Ticket;
 use ringkv_wire::msg::meta::{ClockReading, MetaMessage, StoreReport};
 use ringkv_wire::msg::recovery::Description;
+use ringkv_wire::protocol::Feature;
 
 impl ClusterHandler<'_> {
     /// Sends a report if one is due. Returns the time of the next one, boot ns.
@@ -93,6 +94,9 @@ impl ClusterHandler<'_> {
             Some(controller) => {
                 let clock = report.clock;
                 controller.on_report(now, from, report);
+                if controller.may_have_undelivered() && self.env.map.has_feature(Feature::Undelivered) {
+                    self.send_meta(from, MetaMessage::Undelivered);
+                }
                 if let Some(reading) = clock.filter(|_| self.env.map.address(from).is_some()) {
                     self.compare_clocks(now, from, reading);
                 }

@@ -39,6 +39,10 @@ impl Peers for PeerView<'_> {
         self.env.is_down(node)
     }
 
+    fn undelivered_ns(&self) -> u64 {
+        self.env.undelivered_ns
+    }
+
     fn is_lost(&self, store: StoreId) -> bool {
         self.env.lost_peers.contains(&store)
     }

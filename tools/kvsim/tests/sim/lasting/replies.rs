@@ -5,10 +5,11 @@ use crate::harness::{Harness, MS, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
 use kvsim::workload::client::Client;
 use kvsim::world::cluster::KEYSPACE;
-use kvsim::world::net::LinkQuality;
+use kvsim::world::net::{LinkQuality, PacketFilter};
 use ringkv_session::{Command, Completion, ReadLevel, SessionConfig};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::ClientId;
 use std::time::Duration;
 
@@ -78,4 +79,28 @@ fn owners_that_were_faulty_do_not_pass_a_write_on_to_one_that_is() {
     harness.sleep(8_000);
     let caller = harness.new_caller(harness.cluster.net.add_machine());
     assert_eq!(harness.add_sibling(&caller.eventual(harness.keyspace, "key"), "value"), 2);
+}
+
+#[test]
+fn cancelled_attempt_does_not_return_from_a_replaced_disk() {
+    let harness = Setup { nodes: 4, replace_after_ms: 3_000, ..Setup::eventual() }.start();
+    let key = harness.key("key");
+    let [first, _, _] = harness.owners();
+    harness.add_sibling(&key, "first");
+    harness.sleep(200);
+    inject(&harness, harness.machine(first), LastingFault::HungDisk, 90_000);
+    // The marker must not reach the replica that has the attempt.
+    let no_appends = LastingFault::Filter(Direction::In, PacketFilter::Of(Link::Append));
+    inject(&harness, harness.machine(first), no_appends, 90_000);
+    harness.add_sibling(&key, "old");
+    assert!(harness.caller.client.stats().lost > 0, "the first attempt must stay on the hung disk");
+    harness.replace(&key, Some("new"));
+    harness.write_all();
+    assert!(harness.poll(25_000, || !harness.is_owner(first)));
+    // A write removes the markers that have aged.
+    harness.sleep(35_000);
+    harness.replace(&key, Some("last"));
+    harness.sleep(65_000);
+    assert_eq!(harness.values(&key), ["last"]);
+    harness.verify();
 }
