@@ -244,6 +244,12 @@ impl RefreshHandler<'_> {
         {
             return self.map.retry_ns = first_ns + SEED_WAIT_NS;
         }
+        // Another copy would only take bandwidth from a large first map that is arriving.
+        let is_receiving =
+            |conn: &Conn| conn.decoder.has_partial_message() && now.boot_ns < conn.last_received_ns + HEDGE_NS;
+        if self.map.current.is_none() && conns().any(is_receiving) {
+            return self.map.retry_ns = now.boot_ns + HEDGE_NS;
+        }
         self.map.incumbents.retain(|key| self.conns.table.contains_key(key));
         // Another store may not have the announced map yet.
         let announcer = self.map.announced.map(|(_, conn)| conn).filter(|conn| self.conns.table.contains_key(conn));

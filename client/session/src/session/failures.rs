@@ -73,8 +73,10 @@ impl FailureHandler<'_> {
         now.boot_ns >= std::mem::replace(&mut reach.may_trickle_until_ns, now.boot_ns + TRICKLE_PATIENCE_NS)
     }
 
+    /// Returns whether closing `key` would lose an increment. The other connections to its store close with it.
     fn has_increment(&self, key: ConnKey) -> bool {
-        let ids = self.conns.table.get(&key).into_iter().flat_map(|conn| &conn.in_flight);
+        let store = self.conns.table.get(&key).and_then(|conn| conn.store);
+        let ids = store.into_iter().flat_map(|store| self.conns.open_to(store)).flat_map(|(_, conn)| &conn.in_flight);
         let mut requests = ids.filter_map(|&id| self.requests.table.get(id));
         requests.any(|request| matches!(&request.kind, RequestKind::Eventual(batch) if batch.is_increment()))
     }

@@ -66,6 +66,13 @@ impl Owners {
         self.avoided_nodes.insert(node, now.boot_ns + AVOID_NS);
     }
 
+    /// Does not prolong an avoidance. If all owners are unfit, the probes would otherwise rotate for ever.
+    pub fn avoid_unfit_node(&mut self, now: Now, node: NodeId) {
+        if self.avoided_nodes.get(&node).is_none_or(|&until_ns| until_ns <= now.boot_ns) {
+            self.avoid_node(now, node);
+        }
+    }
+
     pub fn avoid_silent_node(&mut self, now: Now, node: NodeId) {
         self.avoided_nodes.insert(node, now.boot_ns + AVOID_SILENT_NS);
     }

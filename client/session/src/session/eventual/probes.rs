@@ -41,7 +41,7 @@ impl Eventual {
         result: Result<StatusHeader, Cause>,
     ) {
         match result {
-            Ok(header) if header.leader.is_some() => self.owners.avoid_node(now, probe.store.node),
+            Ok(header) if header.leader.is_some() => self.owners.avoid_unfit_node(now, probe.store.node),
             Err(Cause::TimedOut) => self.owners.avoid_silent_node(now, probe.store.node),
             Ok(_) | Err(_) => {}
         }

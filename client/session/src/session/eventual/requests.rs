@@ -148,7 +148,8 @@ impl EventualBatchHandler<'_> {
         let mut latest_ns = 0;
         let mut queued_ns = 0;
         let mut attempt = 0;
-        let mut declines = 0;
+        // On this route, an owner that declines gets no second attempt.
+        let mut declines = if let Route::Except(tried, _) = &id.1 { tried.len() as u8 } else { 0 };
         ops.iter().for_each(|op| self.calls.prefetch_call(op.call));
         ops.retain(|op| {
             let Some((times, progress)) = self.calls.times_and_progress(op.call) else { return false };

@@ -356,7 +356,9 @@ impl Group {
             Group::reachable(monitor, member).is_none() || quorum::has_majority(config, can_follow)
         };
         let has_alternative = config.voters.iter().any(|voter| is_better(voter) && has_followers(voter));
-        let may_step_down = own != Priority::Evicted && has_alternative;
+        // A leader that still serves must not step down for a single voter, which may lack the log to win.
+        let has_better_majority = quorum::has_majority(config, |member| is_better(&member));
+        let may_step_down = if is_unable { has_alternative } else { own != Priority::Evicted && has_better_majority };
         let prefers_transfer = self.attempts == 0 || !may_step_down;
         match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
             // Between equal voters, leadership would move back and forth.

@@ -171,14 +171,15 @@ impl Monitor {
     /// Returns the delay for which this store's own network is to blame.
     ///
     /// That is the round trip to the nearest other node. A single slow link has no guilty end, but transactions cross
-    /// it while both ends lead. The node with the higher ID therefore takes the blame for it.
+    /// it while both ends lead. The node with the higher ID therefore takes the blame, unless the other is demoted.
     fn network_ns(&self, own: NodeId) -> u64 {
         let heard = || self.peers.iter().filter(|(store, peer)| store.node != own && peer.state().is_some());
         // A peer with a stalled link may send no echoes, so its round trip is the last choice.
         let nearest = heard().map(|(_, peer)| peer).min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
         let nearest_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
         let has_slow_link = |peer: &&Peer| {
-            let fit = peer.state().filter(|state| state.priority == Priority::Fit && !peer.is_stalled());
+            let fit =
+                peer.state().filter(|state| state.priority == Priority::Fit && !state.is_demoted && !peer.is_stalled());
             let peer_ns = fit.map(|state| state.delay_ns.saturating_sub(state.sync_ns));
             is_very_slow(peer.round_trip_ns, peer_ns.map(|ns| ns.max(nearest_ns)))
         };

@@ -1,5 +1,6 @@
 //! The stores' latest reports, and the health of the nodes that follows from them.
 
+use super::replicas::shards_of;
 use super::roll_call::RollCall;
 use super::room::Room;
 use super::splits::sizes::ShardSizes;
@@ -384,10 +385,14 @@ impl Reports {
         info.store_ids().all(|store| report(store).is_some_and(|report| report.epoch >= epoch && is_empty(report)))
     }
 
-    /// Returns whether a store has undelivered eventual writes, is down, or may not know that it is no owner any more.
+    /// Returns whether a store has undelivered eventual writes, or may not know that it is no owner any more.
     pub fn may_have_undelivered(&self, map: &ClusterMap, health: &Health) -> bool {
-        let mut heard = self.stores.iter().filter(|(store, _)| !health.silent.contains(&store.node));
-        !health.down.is_empty() || heard.any(|(_, it)| it.report.has_undelivered || it.report.epoch < map.epoch)
+        let eventual = map.pools.iter().filter(|pool| pool.eventual.is_some()).flat_map(|pool| shards_of(map, pool.id));
+        let changed_epoch = eventual.map(|shard| shard.revision).max().unwrap_or(0);
+        let is_superseded = |node: &NodeId| health.silent.contains(node) && !health.down.contains(node);
+        let mut members = self.stores.iter().filter(|(store, _)| !is_superseded(&store.node));
+        let has_unknown = health.down.iter().any(|&node| self.epoch_of(node) == 0);
+        has_unknown || members.any(|(_, it)| it.report.has_undelivered || it.report.epoch < changed_epoch)
     }
 
     /// Returns the highest epoch of a map that its store doubts, or 0.

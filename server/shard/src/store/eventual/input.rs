@@ -128,10 +128,11 @@ impl EventualHandler<'_> {
         self.send_eventual_reply(header.shard, token, Err(status));
     }
 
-    /// Returns whether this store is unfit, and the client should try the other owners first.
+    /// Returns whether this store is unfit or reaches no majority of the owners, and the client should try the other
+    /// owners first.
     ///
-    /// The client may reach none of them, or may have chosen this replica. It is therefore served once it has had an
-    /// attempt for each of the others.
+    /// The client may reach none of them, or may have chosen this replica. It is therefore served once it has been
+    /// declined once for each of the others.
     fn should_decline(&self, request: &Request) -> bool {
         let monitor = &self.health.monitor;
         // These have no coordinator. A backup asks each owner only once.

@@ -22,14 +22,20 @@ impl NetHandler<'_> {
     /// Reports progress to the clients that are uploading a large request, or whose requests may wait for the
     /// replication of one or for a slow majority. With `has_slow_request`, all clients that await a reply get a report.
     pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {
-        // The clients of an unfit store that leads nothing are better served by another replica.
-        if self.env.has_fault && !self.shards.iter().any(|state| state.replica.is_leader()) {
+        if self.env.has_fault && self.is_dispensable() {
             return;
         }
         let led = self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
         let uncommitted_bytes: usize = led.map(|replica| replica.uncommitted_bytes()).sum();
         let is_slow = self.env.commit_time > CommitTime::from_ns(SLOW_NS);
         self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
+    }
+
+    /// Returns whether this store leads nothing, and each of its eventual shards has another owner that is fit.
+    fn is_dispensable(&self) -> bool {
+        let is_substitute = |store| store != self.env.config.id && !self.env.unfit_peers.contains(&store);
+        let mut eventual = self.shards.eventual.keys().filter_map(|&shard| self.env.map.shard(shard));
+        !self.shards.iter().any(|state| state.replica.is_leader()) && eventual.all(|it| it.stores().any(is_substitute))
     }
 
     /// Tells the peers that this store is receiving messages of `bytes` bytes in total, if that is a lot.

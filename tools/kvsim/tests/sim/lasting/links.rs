@@ -102,3 +102,14 @@ fn leaders_leave_a_hung_disk_although_one_follower_is_cut_off() {
     harness.sleep(7_000);
     assert_eq!(failed_puts(&harness, 10, 3_000), 0);
 }
+
+#[test]
+fn majority_is_not_blamed_for_the_slow_links_of_two_nodes() {
+    let harness = start(Setup { nodes: 5, ..setup() });
+    for (n, peer) in (0..2).flat_map(|n| (2..5).map(move |peer| (n, peer))) {
+        inject(&harness, n, LastingFault::SlowLink(peer, 200), FAULT_MS);
+    }
+    harness.sleep(15_000);
+    let problems = harness.survey().health.problems;
+    assert!(problems.values().flat_map(|it| &it.stores).all(|it| harness.machine(it.node) < 2), "{problems:?}");
+}

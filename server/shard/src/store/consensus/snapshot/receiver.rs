@@ -26,6 +26,8 @@ const RESEND_NS: u64 = 500_000_000;
 const QUEUED_NS: u64 = 4_000_000_000;
 /// Time without a reply after which an offer from another replica displaces a transfer, ns.
 const DISPLACE_NS: u64 = 4 * RESEND_NS;
+/// A fit sender displaces an unfit one whose transfer is slower than this, which is 1 MB/s.
+const SLOW_NS_PER_BYTE: u64 = 1_000;
 /// Time for which a complete snapshot waits for its replica, not counting a running compaction, ns.
 const INSTALL_WAIT_NS: u64 = 10_000_000_000;
 /// Time for which a replica keeps its received tables for another offer, ns.
@@ -53,6 +55,7 @@ pub(in crate::store::consensus) struct IncomingSnapshot {
     heard_ns: u64,
     requested_ns: u64,
     resend_ns: u64,
+    started_ns: u64,
     /// Time of the last chunk.
     chunk_ns: u64,
     /// Time since which the snapshot is complete and waits for its replica.
@@ -113,13 +116,17 @@ impl SnapshotHandler<'_> {
         if !replica.raft.needs_snapshot(index, index_term) && !self.can_repair_from(slot, index, index_term) {
             return self.send_not_needed(slot, from, snapshot, index);
         }
-        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence,
-        // unless they are fitter. The commits of a new leader may depend on this replica.
-        let gives_way = |old: &IncomingSnapshot| {
-            old.from == from || self.is_fitter(from, old.from) || now.boot_ns >= old.heard_ns + DISPLACE_NS
-        };
-        if running.is_some_and(gives_way) {
+        // A fast transfer may itself have made its sender unfit, and would do the same to the next one.
+        let is_too_slow = running.is_some_and(|old| {
+            let expected_bytes = now.boot_ns.saturating_sub(old.started_ns) / SLOW_NS_PER_BYTE;
+            self.is_fitter(from, old.from) && old.received_bytes < expected_bytes
+        });
+        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence.
+        if is_too_slow || running.is_some_and(|old| old.from == from || now.boot_ns >= old.heard_ns + DISPLACE_NS) {
             self.abort_snapshot(now, key);
+        }
+        if is_too_slow {
+            self.snapshots.kept.entry(key).and_modify(|kept| kept.source = None);
         }
         let is_move = self.is_joining(slot);
         // The replica would report the purged keys of a keyspace in its map as absent.
@@ -170,6 +177,7 @@ impl SnapshotHandler<'_> {
             heard_ns: now.boot_ns,
             requested_ns: 0,
             resend_ns: now.boot_ns,
+            started_ns: now.boot_ns,
             chunk_ns: now.boot_ns,
             complete_ns: None,
         };
@@ -206,8 +214,7 @@ impl SnapshotHandler<'_> {
     /// here. Returns `false` if the replica should take the offer of `from` instead.
     fn ask_previous_source(&mut self, now: Now, key: ReplicaKey, from: MemberId, index: u64) -> bool {
         let Some(kept) = self.snapshots.kept.get_mut(&key) else { return false };
-        let works = |store| self.net.links.is_up(store) && !self.env.unfit_peers.contains(&store);
-        let Some(source) = kept.source.filter(|source| *source != from && works(source.store)) else {
+        let Some(source) = kept.source.filter(|source| *source != from && self.net.links.is_up(source.store)) else {
             return false;
         };
         let asks = now.boot_ns < *kept.asked_ns.get_or_insert(now.boot_ns) + ASK_SOURCE_NS;
