@@ -39,9 +39,7 @@ impl Gossip {
         self.check_monitored_nodes(now, out);
         self.advance_suspicions(out);
         let targets = self.pick_targets(&mut random);
-        // A new process takes all members for alive, although all may have new addresses.
-        let is_new = self.counters.rounds <= RECONNECT_ROUNDS.into();
-        if is_new || targets.is_empty() || !self.knows_live_majority() || self.rounds_to_reconnect == 0 {
+        if targets.is_empty() || !self.knows_live_majority() || self.rounds_to_reconnect == 0 {
             self.rounds_to_reconnect = RECONNECT_ROUNDS;
             self.reconnect(&mut random, out);
         }
