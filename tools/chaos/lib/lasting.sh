@@ -16,7 +16,12 @@ lasting_kill() { node_kill "$1"; wait_for_heal; node_start "$1"; }
 lasting_wipe() { node_kill "$1"; rm -r "$dir/h$1/data"; node_start "$1"; wait_for_heal; }
 lasting_freeze() { node_signal "$1" STOP; wait_for_heal; node_signal "$1" CONT; }
 lasting_full_disk() { disk_fill "$1"; wait_for_heal; disk_free "$1"; }
-lasting_narrow_link() { shape_link "h$1" 300kbit && wait_for_heal; shape_link "h$1" 1gbit; }
+lasting_narrow_link() {
+    shape_link "h$1" 300kbit && wait_for_heal
+    # This drops the queued packets, so the connections must recover from long retransmission timeouts.
+    in_net "h$1" tc qdisc del dev eth0 root
+    in_net hub tc qdisc del dev "h$1" root
+}
 lasting_loss() { filter_links 'numgen random mod 100 < 30' "$1"; }
 lasting_mtu() { filter_links 'meta length > 1400' "$@"; }
 
@@ -57,7 +62,7 @@ lasting_slow_disk() {
 inject() {
     local name
     load_start_us=${EPOCHREALTIME//[!0-9]/}
-    for name in strong3s event3s; do fault_second[$name]=$(seconds_run "$name"); done
+    for name in strong eventual strong3s event3s; do fault_second[$name]=$(seconds_run "$name"); done
     "lasting_${1//-/_}" "${@:2}" 3>&- & injector=$!
     retry_pause=0.02 await 10 "the fault" test -e "$dir/injected" && record "$1:$(printf ' h%s' "${@:2}")"
 }
@@ -92,7 +97,11 @@ check_light_loads() {
     stop_loads
     for name in strong eventual; do
         ms=$(jq '[.phases[].latency_us.max] | max / 1000 | round' "$dir/$name.json")
-        failed=$(jq '[.phases[] | .errors[], .underreplicated] | add' "$dir/$name.json")
+        # A coordinator may miss its quorum until it has noticed its fault. Such a write takes about 1 s, so all have
+        # ended in time if no later call is nearly that slow.
+        failed=$(jq --argjson from $((${fault_second[$name]} + 1 + outage_ms_max / 1000)) '
+            any(.phases[1].per_second[$from:][]; .max_us > 900000) as $is_late
+            | [.phases[] | .errors[], (.underreplicated | select($is_late))] | add' "$dir/$name.json")
         [ "$ms" -le "$outage_ms_max" ] || record "finding: a call of the $name load took $ms ms"
         [ "$failed" = 0 ] || record "finding: $failed calls of the $name load failed or missed their quorum"
         row+=("$ms")
