@@ -116,7 +116,12 @@ impl Flaw for Breaks {
     fn on_transaction(&self, _: StoreId, message: &mut peer::Message) -> bool {
         let Some(restart_index) = self.restart_index(Rule::RaiseTerm, message.to) else { return true };
         let next_term = self.1.borrow().terms.get(&message.to).map_or(1, |term| term + 1);
-        message.body != Body::Inquire || !(next_term + 1..restart_index).contains(&message.id.term)
+        // The participant tries a relay when it gets no answer.
+        let body = match &message.body {
+            Body::Relay { body, .. } | Body::Relayed { body, .. } => body.as_ref(),
+            body => body,
+        };
+        *body != Body::Inquire || !(next_term + 1..restart_index).contains(&message.id.term)
     }
 
     /// Without a gap in the change log, an old cursor goes on with the new records.
