@@ -35,8 +35,6 @@ pub enum Probe {
     Send(usize),
     /// Open those two links anew.
     Reconnect,
-    /// Open the control link anew. After a congestion, TCP may not retransmit for many seconds.
-    ReconnectControl,
 }
 
 /// What a store knows about one of its peers. All times are boot times.
@@ -51,8 +49,6 @@ pub(super) struct Peer {
     control_ticks: u32,
     append_ticks: u32,
     bulk_ticks: u32,
-    /// The ticks since the peer has confirmed a heartbeat.
-    echo_ticks: u32,
     /// Whether the links have yet to deliver a fully padded probe after a stall.
     is_unproven: bool,
     /// The ticks for which the peer has reported a stalled link.
@@ -67,7 +63,6 @@ impl Peer {
         // Clock drift can put an echo a little into the future. Any other one is from before a restart.
         let is_echo_of_this_boot = (started_ns + 1..now_ns + SAMPLE_NS_MAX).contains(&heartbeat.echo_ns);
         if is_echo_of_this_boot {
-            self.echo_ticks = 0;
             let sample_ns = now_ns.saturating_sub(heartbeat.echo_ns).min(SAMPLE_NS_MAX);
             self.round_trip_ns = (3 * self.round_trip_ns + sample_ns) / 4;
         }
@@ -96,7 +91,7 @@ impl Peer {
     }
 
     pub fn tick(&mut self, now_ns: u64) {
-        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks, &mut self.echo_ticks] {
+        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks] {
             *ticks = ticks.saturating_add(1);
         }
         self.is_unproven |= self.has_silent_link();
@@ -119,7 +114,6 @@ impl Peer {
     /// Returns the probe that is due at the store's tick number `ticks`.
     pub fn probe(&self, ticks: u32) -> Option<Probe> {
         match self.stalled_ticks {
-            _ if self.echo_ticks.is_multiple_of(RECONNECT_TICKS) => Some(Probe::ReconnectControl),
             0 if ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
             0 if ticks.is_multiple_of(PACKET_PROBE_TICKS) => Some(Probe::Send(PACKET_PROBE_BYTES)),
             0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Send(0)),

@@ -259,10 +259,7 @@ impl HealthHandler<'_> {
                     links.reconnect(now, &self.env.host, peer, Link::Append);
                     links.reconnect(now, &self.env.host, peer, Link::Bulk);
                 }
-                Some(Probe::ReconnectControl) if links.is_link_up(peer, Link::Control) => {
-                    links.reconnect(now, &self.env.host, peer, Link::Control);
-                }
-                Some(Probe::Reconnect | Probe::ReconnectControl) | None => {}
+                Some(Probe::Reconnect) | None => {}
             }
         }
     }
