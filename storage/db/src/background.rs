@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread::{self, JoinHandle, Thread};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::error::Error;
 use crate::state::{Core, THREAD_EXITED};
@@ -288,5 +288,5 @@ fn release_segments(journal: &journal::JournalState, flushed: u64) {
 
 /// Returns the system clock's time in milliseconds since the Unix epoch.
 pub(crate) fn unix_time_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
 }

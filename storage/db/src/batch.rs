@@ -48,7 +48,7 @@ impl Batch {
     /// # Panics
     /// If `tree` belongs to another database.
     pub fn put_with_ttl(&mut self, tree: &Tree, key: &[u8], value: &[u8], ttl: Duration) {
-        self.add(tree, key, Some(value), expiry_ms(self.db.core(), ttl));
+        self.add(tree, key, Some(value), expiry_ms(ttl));
     }
 
     /// Adds a deletion of `key`.

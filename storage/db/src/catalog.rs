@@ -6,12 +6,12 @@ use crate::blocking_disk::block_on;
 use crate::error::Error;
 use crate::journal::Op;
 use crate::super_version::DroppedKeyspaces;
-use crate::{Db, Durability, Tree};
+use crate::{Db, Durability, Tree, lock};
 use ringkv_storage::key::{Direction, KeyRange, NEVER_MS};
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Maps each tree name to its keyspace, a little-endian `u32`.
 const NAMES_KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -27,11 +27,6 @@ pub(crate) struct Catalog {
     keyspaces: Mutex<BTreeMap<Vec<u8>, KeyspaceId>>,
     /// The next unused keyspace, or `None` if all are used. This lock is held while a tree is created or removed.
     pub next_keyspace: Mutex<Option<u32>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic under these locks cannot leave the state inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Catalog {

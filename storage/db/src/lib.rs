@@ -172,7 +172,7 @@ pub use snapshot::Snapshot;
 pub use tree::Tree;
 
 use arc_swap::ArcSwap;
-use background::{Job, StartedThread, job_result};
+use background::{Job, Reply, StartedThread, job_result};
 use catalog::Catalog;
 use journal::{Op, SyncPages};
 pub(crate) use options::DbOptions;
@@ -182,7 +182,7 @@ use sharded_cache::ShardedCache;
 use state::{Core, MemtablePool, Writer};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use super_version::{ReaderTables, SuperVersion};
 
@@ -346,8 +346,7 @@ impl Db {
     /// [`Error::Storage`] on an I/O error, including a full disk. No data is lost, and the flush is retried in the
     /// background. [`Error::BackgroundFailed`] if the background thread has exited.
     pub fn flush(&self) -> Result<(), Error> {
-        self.rotate_memtable()?;
-        job_result(self.core().job_sender.request(Job::WaitForFlush).wait())
+        self.run_after_flush(Job::WaitForFlush)
     }
 
     /// Flushes the memtable and blocks until all pending compactions have finished.
@@ -359,8 +358,7 @@ impl Db {
     /// # Errors
     /// As [`Db::flush`], and any error of a compaction. A failed compaction is retried in the background.
     pub fn wait_for_compaction(&self) -> Result<(), Error> {
-        self.rotate_memtable()?;
-        job_result(self.core().job_sender.request(Job::WaitForCompaction).wait())
+        self.run_after_flush(Job::WaitForCompaction)
     }
 
     /// Flushes the memtable and runs a full compaction, which reads and rewrites nearly all data.
@@ -373,8 +371,7 @@ impl Db {
     /// As [`Db::flush`], and any error of a compaction.
     pub fn compact(&self) -> Result<(), Error> {
         self.free_spare_space();
-        self.rotate_memtable()?;
-        job_result(self.core().job_sender.request(Job::CompactAll).wait())
+        self.run_after_flush(Job::CompactAll)
     }
 
     /// Creates a checkpoint: a new database in `dir` that holds all earlier writes and is durable on return.
@@ -387,9 +384,14 @@ impl Db {
     /// [`Error::Storage`] if `dir` exists, on an I/O error, or if a table is known to be corrupt, because the
     /// checkpoint would hide the corruption. Otherwise as [`Db::flush`].
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
-        self.rotate_memtable()?;
         let dir = dir.as_ref().components().collect();
-        job_result(self.core().job_sender.request(|reply| Job::Checkpoint(dir, reply)).wait())
+        self.run_after_flush(|reply| Job::Checkpoint(dir, reply))
+    }
+
+    /// Flushes the active memtable, and waits for the reply to `job`, which starts after that flush.
+    fn run_after_flush(&self, job: impl FnOnce(Reply) -> Job) -> Result<(), Error> {
+        self.rotate_memtable()?;
+        job_result(self.core().job_sender.request(job).wait())
     }
 
     /// Queues the active memtable for flushing, unless it is empty.
@@ -422,7 +424,7 @@ impl Db {
     /// The figures are a few milliseconds old under load, and up to 50 ms old when the database is idle.
     pub fn stats(&self) -> Stats {
         let skipped_entries = self.core().skipped_entries.load(Ordering::Relaxed);
-        Stats { skipped_entries, ..*self.core().stats.lock().unwrap_or_else(PoisonError::into_inner) }
+        Stats { skipped_entries, ..*lock(&self.core().stats) }
     }
 
     /// Returns the total size of the journal segments that hold unflushed records. Prepared segments are not counted.
@@ -471,6 +473,12 @@ impl Replay<'_> {
         self.writer.write(seq, lookup_key.tree_key(), lookup_key.hash, op.value, op.expiry_ms);
         Ok(())
     }
+}
+
+/// Locks `mutex`, and ignores poisoning. A panic under these locks cannot leave the state inconsistent.
+#[inline]
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the examples in the README as doctests.

@@ -16,7 +16,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::background::unix_time_ms;
 use super::state::MEMTABLES_MAX;
 
 pub(crate) const LOCK_FILE: &str = "LOCK";
@@ -203,11 +202,6 @@ impl DbOptions {
     pub fn journal_options(&self) -> journal::JournalOptions {
         let segment_bytes = self.builder.segment_bytes.unwrap_or_else(|| segment_bytes(self.builder.memtable_bytes));
         journal::JournalOptions { segment_bytes, prepared_segments: 1, seed: self.seed }
-    }
-
-    /// Returns the time in milliseconds since the Unix epoch.
-    pub fn now_ms(&self) -> u64 {
-        unix_time_ms()
     }
 }
 

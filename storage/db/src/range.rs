@@ -1,6 +1,7 @@
 //! Range scans.
 
 use crate::Db;
+use crate::background::unix_time_ms;
 use crate::blocking_disk::block_on;
 use crate::error::Error;
 use crate::super_version::{DbIter, SuperVersion};
@@ -36,7 +37,7 @@ pub struct Range {
 
 impl Range {
     pub(crate) fn new(db: Db, (view, version): (Arc<SuperVersion>, u64), key_range: KeyRange) -> Range {
-        let now_ms = db.core().options.now_ms();
+        let now_ms = unix_time_ms();
         let key_range = Arc::new(key_range);
         Range {
             db,

@@ -1,10 +1,11 @@
 //! Lock-striped block cache. Each stripe is a [`BlockCache`] with its own mutex, so readers seldom contend.
 
+use crate::lock;
 use ringkv_storage::internals::{BlockCache, BlockSlots, BlockSource, IterCache, prefaulted_chunk};
 use ringkv_storage::sst::block::Block;
 use ringkv_storage::sst::block::view::BlockView;
 use ringkv_wire::splitmix::mix;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::Thread;
 
 /// Maximum number of stripes.
@@ -38,39 +39,35 @@ impl ShardedCache {
     /// spare chunk they allocate one themselves.
     pub fn preallocate(&self, max_bytes: u64) -> bool {
         let max_bytes = max_bytes / self.stripes.len() as u64;
-        let Some(stripe) = self.stripes.iter().find(|stripe| locked(stripe).needs_spare_chunk(max_bytes)) else {
+        let Some(stripe) = self.stripes.iter().find(|stripe| lock(stripe).needs_spare_chunk(max_bytes)) else {
             return false;
         };
         let chunk = prefaulted_chunk();
-        locked(stripe).set_spare_chunk(chunk);
+        lock(stripe).set_spare_chunk(chunk);
         true
     }
 
     /// Changes the budget to `budget` bytes.
     pub fn set_budget(&self, budget: usize) {
-        self.stripes.iter().for_each(|stripe| locked(stripe).set_budget(budget / self.stripes.len()));
+        self.stripes.iter().for_each(|stripe| lock(stripe).set_budget(budget / self.stripes.len()));
     }
 
     /// Returns the number of bytes in use.
     pub fn bytes(&self) -> u64 {
-        self.stripes.iter().map(|stripe| locked(stripe).bytes()).sum()
+        self.stripes.iter().map(|stripe| lock(stripe).bytes()).sum()
     }
 
     /// Returns the number of cache hits and misses.
     pub fn hits_and_misses(&self) -> (u64, u64) {
-        let counts = self.stripes.iter().map(|stripe| locked(stripe).hits_and_misses());
+        let counts = self.stripes.iter().map(|stripe| lock(stripe).hits_and_misses());
         counts.fold((0, 0), |(hits, misses), (more_hits, more_misses)| (hits + more_hits, misses + more_misses))
     }
 
     #[inline]
     fn stripe(&self, table: u64, number: usize) -> MutexGuard<'_, BlockCache> {
         let hash = mix(table << 32 ^ number as u64);
-        locked(&self.stripes[((hash >> 32) as usize * self.stripes.len()) >> 32])
+        lock(&self.stripes[((hash >> 32) as usize * self.stripes.len()) >> 32])
     }
-}
-
-fn locked(stripe: &Mutex<BlockCache>) -> MutexGuard<'_, BlockCache> {
-    stripe.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl IterCache for ShardedCache {

@@ -2,9 +2,10 @@
 
 use crate::error::Error;
 use crate::super_version::SuperVersion;
-use crate::tree::{bounds_key_range, prefix_key_range};
+use crate::tree::bounds_key_range;
 use crate::{Db, Range, Tree};
 use bytes::Bytes;
+use ringkv_storage::key::KeyRange;
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::RangeBounds;
@@ -60,7 +61,7 @@ impl Snapshot {
     /// # Panics
     /// If `tree` belongs to another database.
     pub fn prefix(&self, tree: &Tree, prefix: &[u8]) -> Range {
-        Range::new(self.db.clone(), (self.view.clone(), self.version), prefix_key_range(self.keyspace_of(tree), prefix))
+        Range::new(self.db.clone(), (self.view.clone(), self.version), KeyRange::prefix(self.keyspace_of(tree), prefix))
     }
 }
 

@@ -3,12 +3,12 @@
 //! A write takes the writer lock, appends to the journal, inserts into the memtable, and then publishes its sequence
 //! number to readers. Syncing and throttling happen after the lock is released.
 
-use crate::background::{Job, JobSender};
+use crate::background::{Job, JobSender, unix_time_ms};
 use crate::error::Error;
 use crate::journal::{self, Op, Position, is_deletion};
 use crate::sharded_cache::ShardedCache;
 use crate::super_version::{DroppedKeyspaces, SuperVersion};
-use crate::{DbOptions, Durability};
+use crate::{DbOptions, Durability, lock};
 use arc_swap::ArcSwap;
 use ringkv_storage::compaction::picker::dead_data::is_flush_due_for_scans;
 use ringkv_storage::engine::EngineStats;
@@ -131,7 +131,7 @@ impl MemtablePool {
     }
 
     fn pool(&self) -> MutexGuard<'_, PoolState> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pool)
     }
 
     /// Takes `bytes` of memory for a new memtable, and waits for a flush if needed. Fails if flushes are failing.
@@ -226,7 +226,7 @@ impl MemtablePool {
 
 impl Core {
     pub fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.writer)
     }
 
     /// Takes the writer lock, unless another thread holds it.
@@ -262,8 +262,8 @@ impl Core {
             return Err(Error::TreeRemoved);
         }
         if precondition.is_some_and(|precondition| {
-            self.is_expired(precondition.expiry_ms)
-                || !self.super_version.load().is_unchanged(ops, precondition.version)
+            let is_expired = precondition.expiry_ms != NEVER_MS && unix_time_ms() >= precondition.expiry_ms;
+            is_expired || !self.super_version.load().is_unchanged(ops, precondition.version)
         }) {
             return Ok(false);
         }
@@ -301,10 +301,6 @@ impl Core {
         writer.memtable_writer.has_capacity(ops.len(), bytes)
             && writer.memtable_writer.memtable().bytes() < self.options.memtable_bytes()
             && (!writer.is_reserve || is_deletion(ops))
-    }
-
-    fn is_expired(&self, expiry_ms: u64) -> bool {
-        expiry_ms != NEVER_MS && self.options.now_ms() >= expiry_ms
     }
 
     fn append(&self, writer: &mut Writer, ops: &[Op<'_>], bytes: usize) -> Result<Position, Error> {
@@ -386,7 +382,7 @@ impl Core {
     /// Returns `value` unless it has expired.
     #[inline]
     pub fn unexpired(&self, value: Option<Value>) -> Option<Value> {
-        value.filter(|value| value.is_live(|| self.options.now_ms()))
+        value.filter(|value| value.is_live(unix_time_ms))
     }
 
     /// Returns a consistent view: the current super version and the sequence number to read it at.

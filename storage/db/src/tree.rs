@@ -1,8 +1,9 @@
 //! Named trees: point reads, writes, read-modify-write operations and scans.
 
+use crate::background::unix_time_ms;
 use crate::error::Error;
 use crate::journal::Op;
-use crate::state::{Core, Precondition};
+use crate::state::Precondition;
 use crate::super_version::CachedLookup;
 use crate::{Db, Durability, Range};
 use bytes::Bytes;
@@ -119,7 +120,7 @@ impl Tree {
     /// # Errors
     /// As [`Tree::put`].
     pub fn put_with_ttl(&self, key: &[u8], value: &[u8], ttl: Duration) -> Result<(), Error> {
-        self.write(key, Some(value), expiry_ms(self.db.core(), ttl), Durability::Buffered)
+        self.write(key, Some(value), expiry_ms(ttl), Durability::Buffered)
     }
 
     /// Deletes `key` with [`Durability::Buffered`]. Deleting an absent key succeeds.
@@ -165,7 +166,7 @@ impl Tree {
         value: &[u8],
         ttl: Duration,
     ) -> Result<bool, Error> {
-        self.update(key, cas_update(expected, Some(value), expiry_ms(self.db.core(), ttl)))
+        self.update(key, cas_update(expected, Some(value), expiry_ms(ttl)))
     }
 
     /// Atomically adds `delta` to the counter at `key` and returns the new value.
@@ -217,7 +218,7 @@ impl Tree {
 
     /// Scans the keys that start with `prefix` in ascending order, as of this call.
     pub fn prefix(&self, prefix: &[u8]) -> Range {
-        Range::new(self.db.clone(), self.db.core().read_view(), prefix_key_range(self.id, prefix))
+        Range::new(self.db.clone(), self.db.core().read_view(), KeyRange::prefix(self.id, prefix))
     }
 }
 
@@ -260,14 +261,10 @@ pub(crate) fn bounds_key_range<'b>(keyspace: KeyspaceId, bounds: &impl RangeBoun
     KeyRange::of(keyspace, bounds.start_bound().map(|key| *key), bounds.end_bound().map(|key| *key))
 }
 
-pub(crate) fn prefix_key_range(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange {
-    KeyRange::prefix(keyspace, prefix)
-}
-
 /// Returns the Unix time in milliseconds at which a value with `ttl` expires.
-pub(crate) fn expiry_ms(core: &Core, ttl: Duration) -> u64 {
+pub(crate) fn expiry_ms(ttl: Duration) -> u64 {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    core.options.now_ms().saturating_add(ttl_ms).min(NEVER_MS - 1)
+    unix_time_ms().saturating_add(ttl_ms).min(NEVER_MS - 1)
 }
 
 pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {

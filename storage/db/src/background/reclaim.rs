@@ -1,7 +1,7 @@
 //! Starts the maintenance that no write triggers: flushes for idle databases and for scans, the removal of expired
 //! values, and the shrinking of the journal. The policy is in [`ringkv_storage::compaction`].
 
-use crate::background::release_segments;
+use crate::background::{release_segments, unix_time_ms};
 use crate::state::Core;
 use ringkv_storage::compaction::activity::{Activity, Load, Progress};
 use ringkv_storage::compaction::picker::dead_data::is_flush_due_for_scans;
@@ -54,7 +54,7 @@ impl Reclaimer {
                 self.shrunk_at_seq = Some(progress.flushed);
             }
             if advances_time {
-                tree.compactor().set_expiry_time(core.options.now_ms());
+                tree.compactor().set_expiry_time(unix_time_ms());
             }
         }
         if (is_tick && self.activity.is_flush_due()) || is_flush_due_for_scans(skip_cost, memtable_bytes) {

@@ -3,7 +3,6 @@
 //! At most one flush and one compaction run at a time, concurrently. A worker thread writes the flush's tables. Between
 //! polls, the loop accepts jobs, publishes new tables to readers, and updates the write throttle and the statistics.
 
-use crate::DbOptions;
 use crate::background::bulk_load::BulkLoadDetector;
 use crate::background::executor::PARK_TIMEOUT;
 use crate::background::file_purge::FilePurger;
@@ -12,11 +11,12 @@ use crate::background::full_compaction::FullCompaction;
 use crate::background::reclaim::Reclaimer;
 use crate::background::worker::{TableInput, TableWorker};
 use crate::background::{
-    Job, LocalExecutor, OpenedSender, Preallocator, Reply, checkpoint, release_segments, subcompaction,
+    Job, LocalExecutor, OpenedSender, Preallocator, Reply, checkpoint, release_segments, subcompaction, unix_time_ms,
 };
 use crate::blocking_disk::BlockingDisk;
 use crate::state::Core;
 use crate::super_version::{DroppedKeyspaces, ReaderTables, SuperVersion};
+use crate::{DbOptions, lock};
 use ringkv_storage::compaction::activity::Load;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::file_cache::FileHandle;
@@ -29,7 +29,6 @@ use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -60,15 +59,6 @@ pub(crate) struct OpenedEngine {
     pub stats: EngineStats,
 }
 
-/// A job that waits for the flushes queued before it.
-enum QueuedJob {
-    Flush(Arc<ConcurrentMemtable>, u64),
-    WaitForFlush(Reply),
-    WaitForCompaction(Reply),
-    CompactAll(Reply),
-    Checkpoint(PathBuf, Reply),
-}
-
 /// State of the main background thread.
 pub(crate) struct Scheduler<D: Disk> {
     engine: Engine<D>,
@@ -84,7 +74,7 @@ pub(crate) struct Scheduler<D: Disk> {
     /// Whether a write happened in the last throttle interval.
     has_recent_writes: bool,
     executor: LocalExecutor,
-    queue: VecDeque<QueuedJob>,
+    queue: VecDeque<Job>,
     flush: Option<(JobFuture, Arc<ConcurrentMemtable>, u64)>,
     compaction: Option<JobFuture>,
     full_compaction: Option<FullCompaction>,
@@ -147,22 +137,6 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let tree = engine.tree(TREE);
         let now = Instant::now();
         let reader_disk = BlockingDisk::new(root.clone());
-        let queue = VecDeque::new();
-        let last_throttle_update = (now, 0);
-        let flush = None;
-        let compaction = None;
-        let full_compaction = None;
-        let compaction_waiters = Vec::new();
-        let compact_all_waiters = Vec::new();
-        let flush_retry_at = None;
-        let compaction_retry = None;
-        let idle_since = Some(now);
-        let pending_drops = VecDeque::new();
-        let dropped = Arc::default();
-        let needs_drop = false;
-        let is_dropping = false;
-        let needs_repin = false;
-        let repin_checked_at = None;
         let flushed_seq = tree.levels().flushed_index();
         let scheduler = Scheduler {
             engine,
@@ -174,26 +148,26 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             idle_cpus: Rc::default(),
             has_recent_writes: false,
             executor,
-            queue,
-            flush,
-            compaction,
-            full_compaction,
+            queue: VecDeque::new(),
+            flush: None,
+            compaction: None,
+            full_compaction: None,
             bulk_load: BulkLoadDetector::default(),
             purger: FilePurger::new(now),
             reclaimer: Reclaimer::new(now),
-            compaction_waiters,
-            compact_all_waiters,
-            pending_drops,
-            dropped,
-            needs_drop,
-            is_dropping,
-            needs_repin,
-            repin_checked_at,
-            flush_retry_at,
-            compaction_retry,
+            compaction_waiters: Vec::new(),
+            compact_all_waiters: Vec::new(),
+            pending_drops: VecDeque::new(),
+            dropped: Arc::default(),
+            needs_drop: false,
+            is_dropping: false,
+            needs_repin: false,
+            repin_checked_at: None,
+            flush_retry_at: None,
+            compaction_retry: None,
             flushed_seq,
-            idle_since,
-            last_throttle_update,
+            idle_since: Some(now),
+            last_throttle_update: (now, 0),
         };
         let result = OpenedEngine { tables: scheduler.reader_tables(), flushed_seq, stats: scheduler.engine.stats() };
         opened.send(Ok(result)).is_ok().then_some(scheduler)
@@ -239,19 +213,12 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
     /// Moves new jobs from `mailbox` to the queues. Returns false if the thread should exit.
     fn drain_mailbox(&mut self, mailbox: &Receiver<Job>) -> bool {
         loop {
-            self.queue.push_back(match mailbox.try_recv() {
-                Ok(Job::Flush { memtable, last_seq }) => QueuedJob::Flush(memtable, last_seq),
-                Ok(Job::WaitForFlush(reply)) => QueuedJob::WaitForFlush(reply),
-                Ok(Job::WaitForCompaction(reply)) => QueuedJob::WaitForCompaction(reply),
-                Ok(Job::CompactAll(reply)) => QueuedJob::CompactAll(reply),
-                Ok(Job::Checkpoint(dir, reply)) => QueuedJob::Checkpoint(dir, reply),
-                Ok(Job::DropTrees { trees, last_seq }) => {
-                    self.pending_drops.push_back((last_seq, trees));
-                    continue;
-                }
+            match mailbox.try_recv() {
+                Ok(Job::DropTrees { trees, last_seq }) => self.pending_drops.push_back((last_seq, trees)),
                 Ok(Job::Stop) | Err(TryRecvError::Disconnected) => return false,
+                Ok(job) => self.queue.push_back(job),
                 Err(TryRecvError::Empty) => return true,
-            });
+            }
         }
     }
 
@@ -260,30 +227,31 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let may_flush = self.flush_retry_at.is_none_or(|retry| retry <= now);
         while may_flush && self.flush.is_none() {
             match self.queue.pop_front() {
-                Some(QueuedJob::Flush(memtable, last_seq)) => {
+                Some(Job::Flush { memtable, last_seq }) => {
                     self.bulk_load.sample_memtable(&self.tree, &memtable);
-                    let work = self.flush_future(core, &memtable, last_seq);
+                    let work = self.flush_future(&memtable, last_seq);
                     self.flush = Some((work, memtable, last_seq));
                     self.executor.waker.wake_by_ref();
                 }
-                Some(QueuedJob::WaitForFlush(reply)) => {
+                Some(Job::WaitForFlush(reply)) => {
                     // Release the segments before replying, because the caller may close the database at once.
                     release_segments(&core.journal, self.flushed_seq);
-                    self.publish_stats(core, memtable_bytes(&core.super_version.load()));
+                    self.publish_stats(core);
                     reply.send(Ok(()));
                 }
-                Some(QueuedJob::WaitForCompaction(reply)) => {
+                Some(Job::WaitForCompaction(reply)) => {
                     self.compaction_waiters.push(reply);
                     self.compaction_retry = None;
                 }
-                Some(QueuedJob::CompactAll(reply)) => {
+                Some(Job::CompactAll(reply)) => {
                     self.compact_all_waiters.push(reply);
                     self.compaction_retry = None;
                 }
-                Some(QueuedJob::Checkpoint(dir, reply)) => {
+                Some(Job::Checkpoint(dir, reply)) => {
                     let result = run_to_completion(&self.executor, checkpoint::create(&self.tree, core, &dir));
                     reply.send(result.and_then(|result| result));
                 }
+                Some(Job::DropTrees { .. } | Job::Stop) => unreachable!("`drain_mailbox` does not queue these jobs"),
                 None => break,
             }
         }
@@ -355,7 +323,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 }
                 let done = self.full_compaction.take().into_iter().flat_map(|full_compaction| full_compaction.replies);
                 self.purger.reply_after_purge(done, &Ok(()));
-                self.publish_stats(core, memtable_bytes(&core.super_version.load()));
+                self.publish_stats(core);
                 self.executor.waker.wake_by_ref();
             }
             let is_idle = self.idle_since.is_some() && self.reclaimer.load() != Load::Heavy;
@@ -370,7 +338,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             } else {
                 return false;
             };
-            self.tree.compactor().set_expiry_time(core.options.now_ms());
+            self.tree.compactor().set_expiry_time(unix_time_ms());
             self.full_compaction = Some(FullCompaction::new(&self.tree, replies));
         }
     }
@@ -378,14 +346,14 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
     /// Queues the replies to the compaction waiters. Called when no compaction is due.
     fn notify_compaction_waiters(&mut self, core: &Core) {
         if !self.compaction_waiters.is_empty() {
-            self.publish_stats(core, memtable_bytes(&core.super_version.load()));
+            self.publish_stats(core);
             self.purger.reply_after_purge(self.compaction_waiters.drain(..), &Ok(()));
             self.executor.waker.wake_by_ref();
         }
     }
 
-    fn flush_future(&self, core: &Arc<Core>, memtable: &Arc<ConcurrentMemtable>, last_seq: u64) -> JobFuture {
-        let at = FlushPoint { index: last_seq, log_time_ms: core.options.now_ms(), ..FlushPoint::default() };
+    fn flush_future(&self, memtable: &Arc<ConcurrentMemtable>, last_seq: u64) -> JobFuture {
+        let at = FlushPoint { index: last_seq, log_time_ms: unix_time_ms(), ..FlushPoint::default() };
         let tree = self.tree.clone();
         let tasks = self.flusher.tasks().clone();
         let input = TableInput::Memtable(memtable.clone());
@@ -413,7 +381,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 Poll::Pending => self.flush = Some((work, memtable, last_seq)),
                 Poll::Ready(Err(error)) => {
                     drop(work);
-                    self.on_flush_failed(core, QueuedJob::Flush(memtable, last_seq), error, now);
+                    self.on_flush_failed(core, Job::Flush { memtable, last_seq }, error, now);
                     waker.wake_by_ref();
                 }
                 Poll::Ready(Ok(())) => {
@@ -450,7 +418,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                             .chain(self.compact_all_waiters.drain(..));
                         waiting.for_each(|reply| reply.send(Err(error.clone())));
                     }
-                    self.publish_stats(core, memtable_bytes(&core.super_version.load()));
+                    self.publish_stats(core);
                     waker.wake_by_ref();
                 }
             }
@@ -459,7 +427,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
     }
 
     /// Reports a failed flush to waiting callers and writers, and queues `job` for a retry.
-    fn on_flush_failed(&mut self, core: &Core, job: QueuedJob, error: StorageError, now: Instant) {
+    fn on_flush_failed(&mut self, core: &Core, job: Job, error: StorageError, now: Instant) {
         tracing::error!(
             "a flush of the database in {} failed and will be retried: {error}",
             core.options.path.display()
@@ -484,9 +452,11 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
     fn fail_waiters(&mut self, error: &StorageError) {
         for waiting in std::mem::take(&mut self.queue) {
             match waiting {
-                QueuedJob::Flush(..) => self.queue.push_back(waiting),
-                QueuedJob::WaitForFlush(reply) | QueuedJob::WaitForCompaction(reply) => reply.send(Err(error.clone())),
-                QueuedJob::CompactAll(reply) | QueuedJob::Checkpoint(_, reply) => reply.send(Err(error.clone())),
+                Job::WaitForFlush(reply)
+                | Job::WaitForCompaction(reply)
+                | Job::CompactAll(reply)
+                | Job::Checkpoint(_, reply) => reply.send(Err(error.clone())),
+                flush => self.queue.push_back(flush),
             }
         }
         self.compaction_waiters.drain(..).for_each(|reply| reply.send(Err(error.clone())));
@@ -537,7 +507,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             self.repin_checked_at = pin_state;
             self.needs_repin |= self.engine.needs_repin();
         }
-        self.publish_stats(core, memtables);
+        self.publish_stats(core);
     }
 
     fn update_idle_cpus(&self) {
@@ -548,15 +518,15 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         self.idle_cpus.set(idle.min(SUBCOMPACTION_THREADS_MAX));
     }
 
-    /// Updates the statistics that `Db::stats` returns. `memtables` is the memtables' size in bytes.
-    fn publish_stats(&self, core: &Core, memtables: usize) {
+    /// Updates the statistics that `Db::stats` returns.
+    fn publish_stats(&self, core: &Core) {
         let mut stats = self.engine.stats();
-        stats.memtable_bytes = memtables;
+        stats.memtable_bytes = memtable_bytes(&core.super_version.load());
         stats.spare_bytes = core.memtable_pool.spare_bytes();
         stats.retained_bytes = core.memtable_pool.held_bytes();
         stats.cache_bytes = core.cache.bytes();
         (stats.cache_hits, stats.cache_misses) = core.cache.hits_and_misses();
-        *core.stats.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = stats;
+        *lock(&core.stats) = stats;
     }
 }
 

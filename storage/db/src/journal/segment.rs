@@ -3,6 +3,7 @@
 #![expect(unsafe_code, reason = "the writer appends to a shared file mapping")]
 
 use super::header::{Activation, HEADER_BYTES, SegmentHeader};
+use crate::lock;
 use memmap2::{Advice, MmapRaw, UncheckedAdvice};
 use ringkv_storage::disk::OpenMode;
 use ringkv_storage::disk::files::{OpenFile, Root};
@@ -10,7 +11,7 @@ use ringkv_storage::error::DiskError;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::yield_now;
 
 /// The journal's directory, relative to the database's.
@@ -93,12 +94,12 @@ impl Segment {
     ///
     /// No sync error is lost: syncs go through the mapping, which keeps the kernel's open file alive.
     pub fn close_file(&self) {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
+        lock(&self.file).take();
     }
 
     /// Returns the descriptor, or a temporary one after [`Segment::close_file`].
     fn file(&self) -> Result<Arc<OpenFile>, DiskError> {
-        let open = self.file.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let open = lock(&self.file).clone();
         open.map_or_else(|| self.root.open_file(&self.path, OpenMode::Write).map(Arc::new), Ok)
     }
 
@@ -263,7 +264,7 @@ impl Segment {
 
     /// Checks that the segment's path under `root` still leads to its file, or to any file if it is closed.
     pub fn check_path(&self, root: &Root) -> Result<(), DiskError> {
-        let open = self.file.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let open = lock(&self.file).clone();
         root.check_path(&self.path, open.as_ref().map(|open| &open.file))
     }
 

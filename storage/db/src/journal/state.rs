@@ -5,6 +5,7 @@
 use super::header::HEADER_BYTES;
 use super::segment::{Segment, SyncPages};
 use super::{JournalOptions, Position, SEGMENT_BYTES_MIN};
+use crate::lock;
 use crate::options::LOCK_FILE;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::error::{DiskError, StorageError};
@@ -12,7 +13,7 @@ use ringkv_wire::splitmix::mix;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, TryLockError};
 use std::thread::Thread;
 use std::thread::sleep;
 use std::time::Duration;
@@ -119,11 +120,6 @@ pub(crate) struct JournalState {
     segments: Mutex<Segments>,
     /// The threads that call [`JournalState::prepare`] and [`JournalState::prefault`] in a loop.
     preallocators: Mutex<Vec<Thread>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic under these locks cannot leave the state inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl JournalState {

@@ -19,25 +19,22 @@ const REWRITE_CHUNK_BYTES: usize = 1 << 20;
 pub(super) fn finalize(root: &Root, listing: &SegmentListing, scanned: &ScanResult) -> Result<Segments, StorageError> {
     let mut segments = Segments::default();
     for (at, segment) in listing.segments.iter().enumerate() {
-        match scanned.end_offsets.get(at) {
-            Some(&end) if end > HEADER_BYTES => {
-                let bytes = make_durable(root, segment, end, scanned.synced)?;
-                let path = segment.path.clone();
-                let first_seq = segment.activation.first_seq;
-                segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
-            }
+        let bytes = match scanned.end_offsets.get(at) {
+            Some(&end) if end > HEADER_BYTES => make_durable(root, segment, end, scanned.synced)?,
             // Keep an empty segment: until the next one is durable, it may have the only active header. Sync that
             // header, because its writer may have crashed before the sync.
             Some(_) => {
                 sync_header(&root.open_file(&segment.path, OpenMode::Write)?)?;
-                let path = segment.path.clone();
-                let first_seq = segment.activation.first_seq;
-                let bytes = segment.bytes;
-                segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
+                segment.bytes
             }
             // This segment follows a torn tail. Remove it before a new segment reuses its sequence numbers.
-            None => root.remove(&segment.path)?,
-        }
+            None => {
+                root.remove(&segment.path)?;
+                continue;
+            }
+        };
+        let first_seq = segment.activation.first_seq;
+        segments.live.push_back(LiveSegment { path: segment.path.clone(), first_seq, bytes, open: None });
     }
     for path in listing.unfinished.iter().chain(&listing.obsolete) {
         root.remove(path)?;
