@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::net::UdpSocket;
@@ -144,6 +144,12 @@ async fn yield_to_ready_tasks() {
         Poll::Pending
     })
     .await;
+}
+
+/// Locks `mutex`, even if a thread has panicked while holding it.
+#[inline]
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns how many of `calls` backlogged calls must be submitted `elapsed_ns` after the previous slice.

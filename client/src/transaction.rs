@@ -12,6 +12,7 @@ use self::turn::TurnGuard;
 use crate::ErrorKind;
 use crate::client::attempts::Attempts;
 use crate::client::{TimeLimit, results};
+use crate::driver::lock;
 use crate::internal::{ClientExt, Detail};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Rows, Task};
@@ -24,7 +25,7 @@ use ringkv_session::{Action, Command, Completion, Step, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 impl Client {
@@ -265,7 +266,7 @@ impl<M: Mode> Transaction<M> {
     /// Ends all handles, and returns their run. Fails if no time is left to commit or to validate it.
     async fn finish(&self, attempts: &Attempts) -> Result<Run> {
         self.look_up_keyspaces(attempts.options()).await?;
-        let run = self.run.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(has_ended)?;
+        let run = lock(&self.run).take().ok_or_else(has_ended)?;
         if attempts.is_over() { Err(self.outage.get().cloned().unwrap_or_else(|| attempts.overdue())) } else { Ok(run) }
     }
 
@@ -282,7 +283,7 @@ impl<M: Mode> Transaction<M> {
     }
 
     fn with_run<T>(&self, access: impl FnOnce(&mut Run) -> Result<T, Detail>) -> Result<T> {
-        let mut guard = self.run.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = lock(&self.run);
         let run = guard.as_mut().ok_or_else(has_ended)?;
         access(run).map_err(|detail| Error::of_run(run, detail))
     }

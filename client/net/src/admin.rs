@@ -190,7 +190,7 @@ pub async fn identify(dialer: &Dialer, to: &Address, deadline: Instant) -> Resul
 /// # Errors
 /// Those of [`fetch_map`].
 pub async fn await_map(dialer: &Dialer, to: &Address, deadline: Instant) -> Result<ClusterMap, AdminError> {
-    let mut last = AdminError::Unreachable(format!("{to}: timed out without an answer; is kvnode running?"));
+    let mut last = cannot_reach(to, "timed out without an answer; is kvnode running?");
     loop {
         match timeout_at(deadline, fetch_map(dialer, to, ClusterId::default())).await {
             Ok(Err(error @ AdminError::Unreachable(_))) if Instant::now() < deadline => last = error,
@@ -223,12 +223,11 @@ async fn request_map(
 ) -> Result<ClusterMap, AdminError> {
     let mut body = Vec::new();
     encode_map_request(0, &mut body);
-    let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
-    let reply = exchange(&mut socket, Kind::Map, &body, deadline).await.map_err(|e| failed(e.to_string()))?;
-    match decode_map_reply(reply.body).map_err(|e| failed(e.to_string()))? {
+    let reply = exchange(&mut socket, Kind::Map, &body, deadline).await.map_err(|e| cannot_reach(to, e))?;
+    match decode_map_reply(reply.body).map_err(|e| cannot_reach(to, e))? {
         (_, Some(map)) if is_same_cluster(cluster, map.cluster) => Ok(map),
         (_, Some(_)) => Err(AdminError::WrongCluster(to.clone())),
-        (header, None) => Err(failed(format!("the reply has no cluster map: {}", header.status))),
+        (header, None) => Err(cannot_reach(to, format!("the reply has no cluster map: {}", header.status))),
     }
 }
 
@@ -286,13 +285,12 @@ impl StatusConnection {
         part: StatusRequest,
         deadline: Instant,
     ) -> Result<(String, StatusConnection), AdminError> {
-        let failed = |cause: String| AdminError::Unreachable(format!("{}: {cause}", self.to));
         let reply = exchange(&mut self.socket, Kind::Status, part.body(), deadline).await;
-        let reply = reply.map_err(|e| failed(e.to_string()))?;
-        match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
+        let reply = reply.map_err(|e| cannot_reach(&self.to, e))?;
+        match decode_status_reply(reply.body).map_err(|e| cannot_reach(&self.to, e))? {
             (header, json) if header.status == Status::Ok => Ok((json, self)),
             (header, _) if header.status == Status::Forbidden => Err(AdminError::Denied(header.status.to_string())),
-            (header, _) => Err(failed(header.status.to_string())),
+            (header, _) => Err(cannot_reach(&self.to, header.status)),
         }
     }
 
@@ -319,7 +317,7 @@ pub async fn compact_store(
         .await?
     {
         AdminReply::Compaction(report) => Ok(report),
-        _ => Err(AdminError::Unreachable(format!("{to}: the store sent no compaction report"))),
+        _ => Err(cannot_reach(to, "the store sent no compaction report")),
     }
 }
 
@@ -337,7 +335,7 @@ pub async fn verify_store(
     match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Verify, ticket: None }).await?
     {
         AdminReply::Verification(report) => Ok(report),
-        _ => Err(AdminError::Unreachable(format!("{to}: the store sent no verification report"))),
+        _ => Err(cannot_reach(to, "the store sent no verification report")),
     }
 }
 
@@ -368,15 +366,14 @@ async fn command_store(
     let (mut socket, _) = connect_to_store(dialer, to, cluster, store, deadline).await?;
     let mut body = Vec::new();
     request.encode(&mut body);
-    let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
-    let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| failed(e.to_string()))?;
+    let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| cannot_reach(to, e))?;
     if reply.kind == Kind::Refused {
         return Err(refusal(to, reply));
     }
     match AdminReply::decode(&reply.body) {
         Ok(reply @ (AdminReply::Compaction(_) | AdminReply::Verification(_) | AdminReply::Done { .. })) => Ok(reply),
         Ok(AdminReply::Refused(reason)) => Err(AdminError::Refused(reason)),
-        _ => Err(failed("the store did not accept the request".to_owned())),
+        _ => Err(cannot_reach(to, "the store did not accept the request")),
     }
 }
 
@@ -402,6 +399,10 @@ impl AdminError {
             AdminError::Refused(_) | AdminError::Denied(_) | AdminError::OutcomeUnknown(_) => 2,
         }
     }
+}
+
+fn cannot_reach(to: &Address, cause: impl std::fmt::Display) -> AdminError {
+    AdminError::Unreachable(format!("{to}: {cause}"))
 }
 
 fn attempt_timeout(command: &Command) -> Duration {
@@ -457,7 +458,7 @@ fn refusal(to: &Address, reply: Message) -> AdminError {
     match decode_status_reply(reply.body).map_or(Status::Busy, |(header, _)| header.status) {
         status @ Status::Forbidden => AdminError::Denied(status.to_string()),
         status @ Status::Malformed => AdminError::Refused(status.to_string()),
-        status => AdminError::Unreachable(format!("{to}: {status}")),
+        status => cannot_reach(to, status),
     }
 }
 
@@ -494,10 +495,10 @@ async fn dial(
     store: StoreId,
     deadline: Instant,
 ) -> Result<(Stream, Hello), AdminError> {
-    let failed = |cause: &str| AdminError::Unreachable(format!("{to}: {cause}"));
     let hello = Hello { role: Role::Admin, cluster, ..Hello::client(ClientId::default(), store) };
-    let dialed = timeout_at(deadline, dialer.dial(to, hello)).await.map_err(|_| failed("the connection timed out"))?;
-    dialed.map_err(|e| failed(&e.to_string()))
+    let dialed =
+        timeout_at(deadline, dialer.dial(to, hello)).await.map_err(|_| cannot_reach(to, "the connection timed out"))?;
+    dialed.map_err(|e| cannot_reach(to, e))
 }
 
 fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), AdminError> {
@@ -508,7 +509,7 @@ fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), Ad
         status if status.is_denial() || status == HandshakeStatus::Removed => {
             Err(AdminError::Denied(status.to_string()))
         }
-        status => Err(AdminError::Unreachable(format!("{to}: {status}"))),
+        status => Err(cannot_reach(to, status)),
     }
 }
 

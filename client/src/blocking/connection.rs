@@ -1,11 +1,11 @@
 //! The runtime and the driver behind a blocking client. Each process has its own.
 
 use crate::driver::call_queue::CallSender;
-use crate::driver::{self, IoSettings};
+use crate::driver::{self, IoSettings, lock};
 use ringkv_session::{Error, SessionConfig};
 use std::cell::Cell;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Instant;
@@ -64,12 +64,12 @@ impl Connection {
     }
 
     pub fn stop_io_thread(&self) {
-        self.io_thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        lock(&self.io_thread).take();
     }
 
     /// Starts a thread that runs the driver between calls too, unless there is one.
     pub fn start_io_thread(&self) -> Result<(), Error> {
-        let mut io_thread = self.io_thread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut io_thread = lock(&self.io_thread);
         if io_thread.is_none() {
             let (keep_running, stopped) = oneshot::channel();
             let runtime = self.runtime.clone();

@@ -10,11 +10,11 @@ pub use strong::Updated;
 pub use watch::TypedWatch;
 
 use crate::eventual::{Lww, Set, Siblings};
-use crate::request::{Batch, Mode};
+use crate::request::{Batch, Mode, Plain, Task};
 use crate::scan::Row;
 use crate::snapshot::Snapshot;
 use crate::transaction::Transaction;
-use crate::{Bytes, Client, Error, ErrorKind, Result, Value};
+use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value};
 use std::any::type_name;
 use std::borrow::Borrow;
 use std::fmt;
@@ -59,6 +59,32 @@ macro_rules! typed_methods {
 }
 
 typed_methods!(Client, Transaction, Snapshot, Lww, Siblings, Set);
+
+macro_rules! read_methods {
+    ($($handle:ident),*) => {$(
+        impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, $handle<M>> {
+            /// Reads the value of `key`, like `get` of the [raw](Typed::raw) handle.
+            pub fn get(&self, key: impl IntoBytes) -> Task<'static, Option<T>, Plain, M> {
+                self.raw.get(key).convert(Self::decode_found)
+            }
+
+            /// Like `get`, with the version and the TTL.
+            pub fn get_versioned(&self, key: impl IntoBytes) -> Task<'static, Option<Value<T>>, Plain, M> {
+                self.raw.get(key).convert(Self::decode_versioned)
+            }
+
+            /// Reads several keys, like `get_many` of the [raw](Typed::raw) handle.
+            pub fn get_many(
+                &self,
+                keys: impl IntoIterator<Item: IntoBytes>,
+            ) -> Task<'static, Vec<Option<T>>, Plain, M> {
+                self.raw.get_many(keys).convert(|values| values.into_iter().map(Self::decode_found).collect())
+            }
+        }
+    )*};
+}
+
+read_methods!(Transaction, Snapshot);
 
 impl<T, C, H> Typed<T, C, H> {
     pub(crate) fn new(raw: H) -> Self {

@@ -4,7 +4,7 @@
 //! while one that waits for a slow cluster keeps it. The condition of the write keeps an update correct in any order.
 
 use super::TimeLimit;
-use crate::driver::clock;
+use crate::driver::{clock, lock};
 use crate::request::Mode;
 use crate::{Client, Result};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -61,16 +61,12 @@ impl UpdateQueues {
         let member = Arc::new(Member { woken_ns: NOT_WOKEN.into(), task: AtomicWaker::new() });
         Ticket { queues: self, key, number: self.next_number.fetch_add(1, Relaxed), member }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Queue>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Ticket<'_> {
     /// Takes the update's place, also after it has lost that, and tells whether it is the first.
     fn poll_first(&self) -> Poll<()> {
-        let mut queues = self.queues.lock();
+        let mut queues = lock(&self.queues.queues);
         let queue = queues.entry(self.key.clone()).or_default();
         queue.entry(self.number).or_insert_with(|| self.member.clone());
         if queue.keys().next() == Some(&self.number) { Poll::Ready(()) } else { Poll::Pending }
@@ -78,7 +74,7 @@ impl Ticket<'_> {
 
     /// Lets `remove` take members from the queue, and wakes the one that becomes the first.
     fn remove<T>(&self, remove: impl FnOnce(&mut Queue) -> T) {
-        let mut queues = self.queues.lock();
+        let mut queues = lock(&self.queues.queues);
         let Some(queue) = queues.get_mut(&self.key) else { return };
         let old_first = queue.keys().next().copied();
         let removed = remove(queue);

@@ -5,6 +5,7 @@
 //! drop, and it cannot time out while its runtime is blocked. The caller and a task therefore poll the same future.
 
 use crate::driver::call_queue::CallSender;
+use crate::driver::lock;
 use crate::fork::ProcessLocal;
 use crate::{Outcome, Result};
 use futures_util::future::{MaybeDone, maybe_done};
@@ -12,7 +13,7 @@ use futures_util::task::AtomicWaker;
 use ringkv_session::Error as Detail;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
 #[derive(Default)]
@@ -35,12 +36,8 @@ struct Shared<F: Future> {
 }
 
 impl<F: Future> Shared<F> {
-    fn lock(&self) -> MutexGuard<'_, MaybeDone<Pin<Box<F>>>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn advance(&self) -> Poll<()> {
-        match &mut *self.lock() {
+        match &mut *lock(&self.state) {
             MaybeDone::Gone => Poll::Ready(()),
             state => Pin::new(state).poll(&mut Context::from_waker(&Waker::from(self.wakers.clone()))),
         }
@@ -63,13 +60,13 @@ impl<F: Future> Caller<F> {
     fn poll_output(&self, cx: &Context<'_>) -> Poll<F::Output> {
         self.0.wakers.caller.register(cx.waker());
         std::task::ready!(self.0.advance());
-        Pin::new(&mut *self.0.lock()).take_output().map_or(Poll::Pending, Poll::Ready)
+        Pin::new(&mut *lock(&self.0.state)).take_output().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
 impl<F: Future> Drop for Caller<F> {
     fn drop(&mut self) {
-        *self.0.lock() = MaybeDone::Gone;
+        *lock(&self.0.state) = MaybeDone::Gone;
         self.0.wakers.task.wake();
     }
 }

@@ -9,9 +9,9 @@ mod span;
 pub(crate) mod watchdog;
 
 use crate::client::Admission;
-use crate::driver::clock;
 use crate::driver::leases::LeaseDriver;
 use crate::driver::readers::Readers;
+use crate::driver::{clock, lock};
 use crate::fork::{Process, ProcessLocal};
 pub(crate) use queued::NewCall;
 use queued::QueuedCalls;
@@ -24,7 +24,7 @@ pub(crate) use span::KeyspaceNames;
 use std::future::poll_fn;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::Handle;
 use watchdog::{WAKE_TICKS, Watchdog};
@@ -98,7 +98,7 @@ impl CallQueue {
     /// Locks the state. Poisoning is ignored, because a panic leaves the state consistent.
     #[inline]
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Queues a call and wakes the driver. Returns the call's slot. Fails if the driver has exited.

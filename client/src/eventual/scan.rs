@@ -66,14 +66,6 @@ impl<M: Mode> Lww<M> {
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
         Scan::eventual(&self.0, range.into_range())
     }
-
-    /// Deletes the keys that [`Lww::scan`] finds, and returns their number. It has the rules and the errors of
-    /// [`Client::delete_range`].
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
-        let scan = self.scan(range);
-        let handle = self.clone();
-        self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
-    }
 }
 
 impl<M: Mode> Siblings<M> {
@@ -81,13 +73,6 @@ impl<M: Mode> Siblings<M> {
     /// and the limit count keys, and a keys-only scan has one row for each key.
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
         Scan::eventual(&self.0, range.into_range())
-    }
-
-    /// Like [`Lww::delete_range`], with the deletes of [`Siblings::delete_many`].
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
-        let scan = self.scan(range);
-        let handle = self.clone();
-        self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }
 
@@ -97,13 +82,6 @@ impl<M: Mode> Set<M> {
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
         Scan::eventual(&self.0, range.into_range())
     }
-
-    /// Like [`Lww::delete_range`], with the deletes of [`Set::delete_many`].
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
-        let scan = self.scan(range);
-        let handle = self.clone();
-        self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
-    }
 }
 
 impl<M: Mode> Counter<M> {
@@ -112,3 +90,20 @@ impl<M: Mode> Counter<M> {
         Scan::eventual(&self.0, range.into_range())
     }
 }
+
+macro_rules! delete_range_methods {
+    ($($handle:ident),*) => {$(
+        impl<M: Mode> $handle<M> {
+            /// Deletes the keys that [`Self::scan`] finds, with the deletes of [`Self::delete_many`], and returns their
+            /// number. It has the rules and the errors of [`Client::delete_range`].
+            pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
+                let scan = self.scan(range);
+                let handle = self.clone();
+                let delete = move |keys: Vec<_>| handle.delete_many(keys);
+                self.0.client.task(|_, options, own| delete_scanned(scan, options, own, delete))
+            }
+        }
+    )*};
+}
+
+delete_range_methods!(Lww, Siblings, Set);

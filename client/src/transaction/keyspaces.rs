@@ -4,11 +4,12 @@
 //! nor fail, so it is then deferred, with all later writes. The next read or the end of the run checks the client.
 
 use super::{KEYS_MAX, Transaction};
+use crate::driver::lock;
 use crate::request::{Mode, Options};
 use crate::{Client, Error, Result};
 use ringkv_session::{Condition, KeyspaceId, Step};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// A part of the commit.
 pub(super) enum Item {
@@ -26,7 +27,7 @@ impl<M: Mode> Transaction<M> {
 
     /// Adds `item` to the run, in the keyspace of `target`.
     pub(super) fn record(&self, target: &Client<M>, item: Item) {
-        let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deferred = lock(&self.deferred);
         match self.client.accepted_id(target) {
             Some(keyspace) if deferred.is_empty() => self.apply(keyspace, item),
             _ if deferred.len() <= KEYS_MAX => deferred.push_back((target.clone(), item)),
@@ -47,7 +48,7 @@ impl<M: Mode> Transaction<M> {
 
     /// Applies the deferred items in order. Returns the client of the first one that must still wait.
     fn apply_deferred(&self) -> Result<Option<Client<M>>> {
-        let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deferred = lock(&self.deferred);
         if deferred.len() > KEYS_MAX {
             return Err(Error::invalid("a transaction has at most 20,000 writes; split it"));
         }

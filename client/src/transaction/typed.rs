@@ -2,10 +2,10 @@
 
 use super::Transaction;
 use crate::key::IntoRange;
-use crate::request::{Async, Mode, Plain, Rows, Task};
+use crate::request::{Async, Mode, Rows, Task};
 use crate::scan::Row;
 use crate::typed::{Codec, Json};
-use crate::{Bytes, Client, IntoBytes, Result, Typed, Value};
+use crate::{Bytes, Client, IntoBytes, Result, Typed};
 use std::borrow::Borrow;
 use std::time::Duration;
 
@@ -35,21 +35,6 @@ impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Transaction<M>> {
     /// Returns a handle of the same type in the keyspace of `other`, like [`Transaction::keyspace`].
     pub fn keyspace(&self, other: &Client<M>) -> Self {
         Typed::new(self.raw.keyspace(other))
-    }
-
-    /// Reads the value of `key`, like [`Transaction::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Task<'static, Option<T>, Plain, M> {
-        self.raw.get(key).convert(Self::decode_found)
-    }
-
-    /// Like `get`, with the version and the TTL.
-    pub fn get_versioned(&self, key: impl IntoBytes) -> Task<'static, Option<Value<T>>, Plain, M> {
-        self.raw.get(key).convert(Self::decode_versioned)
-    }
-
-    /// Reads several keys, like [`Transaction::get_many`].
-    pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Task<'static, Vec<Option<T>>, Plain, M> {
-        self.raw.get_many(keys).convert(|values| values.into_iter().map(Self::decode_found).collect())
     }
 
     /// Reads the keys of `range` with their values, like [`Transaction::scan`].

@@ -1,28 +1,13 @@
 //! Typed values in a snapshot.
 
 use super::{Codec, Typed};
+use crate::Bytes;
 use crate::key::IntoRange;
 use crate::request::{Mode, Plain, Task};
 use crate::scan::{Row, Scan};
 use crate::snapshot::Snapshot;
-use crate::{Bytes, IntoBytes, Value};
 
 impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Snapshot<M>> {
-    /// Reads the value that `key` had, like [`Snapshot::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Task<'static, Option<T>, Plain, M> {
-        self.raw.get(key).convert(Self::decode_found)
-    }
-
-    /// Like `get`, with the version and the TTL.
-    pub fn get_versioned(&self, key: impl IntoBytes) -> Task<'static, Option<Value<T>>, Plain, M> {
-        self.raw.get(key).convert(Self::decode_versioned)
-    }
-
-    /// Reads several keys, like [`Snapshot::get_many`].
-    pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Task<'static, Vec<Option<T>>, Plain, M> {
-        self.raw.get_many(keys).convert(|values| values.into_iter().map(Self::decode_found).collect())
-    }
-
     /// Reads the keys of `range` with their values, like [`Snapshot::scan`].
     pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
         self.raw.scan(range).decoded(Self::decode_pair)

@@ -2,10 +2,11 @@
 
 use super::Reply;
 use crate::client::results;
+use crate::driver::lock;
 use ringkv_session::{Advice, CallKind, Command, Completion, Error, KeyspaceId, Outcome};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::ring::topology::ClusterMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tracing::Span;
 use tracing::field::{Empty, display};
 
@@ -17,7 +18,7 @@ impl KeyspaceNames {
     #[inline]
     pub fn learn(&self, reply: &Reply) {
         if let Ok(Completion::Map(Ok(map))) = reply {
-            let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = lock(&self.0);
             if known.as_ref().is_none_or(|known| known.epoch < map.epoch) {
                 *known = Some(map.clone());
             }
@@ -25,17 +26,17 @@ impl KeyspaceNames {
     }
 
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|map| map.cluster)
+        lock(&self.0).as_ref().map(|map| map.cluster)
     }
 
     /// Returns whether the map is from after the creation of the keyspace `id`.
     pub fn covers(&self, id: KeyspaceId) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|map| id < map.next_keyspace)
+        lock(&self.0).as_ref().is_some_and(|map| id < map.next_keyspace)
     }
 
     /// Returns the keyspace's name, or its ID if the map lacks it.
     fn name(&self, id: KeyspaceId) -> String {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = lock(&self.0);
         let info = known.iter().flat_map(|map| &map.keyspaces).find(|info| info.id == id);
         info.map_or_else(|| format!("#{}", id.0), |info| info.name.clone())
     }
