@@ -1,11 +1,15 @@
 //! Outbound connections of a core. Another thread resolves, connects and shakes hands, and the core gets the socket.
 
+use crate::host::LINGER_PERMITS;
 use crate::host::core_thread::{CoreMessage, Mailbox};
-use crate::host::handover::Handover;
+use crate::host::handover::{Handover, rejection_bytes};
+use crate::host::socket::linger;
 use ringkv_net::Dialer;
+use ringkv_net::tls::Session;
 use ringkv_shard::host::Transport;
 use ringkv_wire::address::Address;
-use ringkv_wire::hello::Hello;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
+use std::io::Write;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -66,5 +70,21 @@ impl CoreDialer {
             mailbox.post(CoreMessage::Dialed(Dialed { outcome, waiter }));
         });
         outcome.await.ok().flatten()
+    }
+
+    /// Rejects an inbound connection for which the store has no room. The dialer's thread does the lingering close.
+    pub(super) fn reject_as_busy(&self, mut socket: std::net::TcpStream, tls: Option<Box<Session>>, hello: Hello) {
+        let status = HandshakeStatus::Busy;
+        let reply = rejection_bytes(tls, Hello { status, from: hello.target, target: hello.from, ..hello });
+        // A hello always fits the empty send buffer.
+        let sent = socket.write_all(&reply).is_ok();
+        tracing::debug!(?status, sent, "rejected a connection");
+        let Ok(permit) = LINGER_PERMITS.try_acquire() else { return };
+        self.runtime.spawn(async move {
+            if let Ok(mut stream) = tokio::net::TcpStream::from_std(socket) {
+                linger(&mut stream).await;
+            }
+            drop(permit);
+        });
     }
 }

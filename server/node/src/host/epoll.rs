@@ -20,7 +20,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::throttle::scheduler;
 use ringkv_wire::address::Address;
-use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::hello::Hello;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -132,7 +132,7 @@ impl EpollHost {
         let stream = tokio::net::TcpStream::from_std(socket)?;
         match self.table.admit(&stream, (transport, tenant), hello, Conn::new, Conn::kill) {
             Some(conn) => self.spawn(conn::run(self.clone(), conn, stream, tls)),
-            None => self.spawn(dial::reject(stream, tls, hello, HandshakeStatus::Busy)),
+            None => self.dialer.reject_as_busy(stream.into_std()?, tls, hello),
         }
         Ok(())
     }

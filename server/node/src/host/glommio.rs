@@ -30,7 +30,7 @@ use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
 use ringkv_storage::throttle::scheduler;
 use ringkv_wire::address::Address;
-use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::hello::Hello;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -160,15 +160,6 @@ async fn run_core<T: StoreFactory>(
     result
 }
 
-/// Returns the output of `future`, or `None` if it does not complete within `timeout`.
-async fn with_timeout<T>(uring: &Uring, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
-    tokio::select! {
-        biased;
-        output = future => Some(output),
-        () = uring.sleep(timeout) => None,
-    }
-}
-
 impl GlommioHost {
     fn new(core: &CoreConfig, root: &Root, reactor: &Rc<Reactor>) -> Rc<GlommioHost> {
         let host = Rc::new(GlommioHost {
@@ -191,13 +182,10 @@ impl GlommioHost {
         if self.closed.get() {
             return Ok(());
         }
-        let socket = socket::adopt(socket)?;
         let new_conn = |id, is_client| Conn::new(id, is_client, self.clone());
         match self.table.admit(&socket, (transport, tenant), hello, new_conn, Conn::kill) {
-            Some(conn) => conn.start(socket, tls),
-            None => {
-                self.spawn(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy));
-            }
+            Some(conn) => conn.start(socket::adopt(socket).inspect_err(|_| conn.kill())?, tls),
+            None => self.dialer.reject_as_busy(socket, tls, hello),
         }
         Ok(())
     }

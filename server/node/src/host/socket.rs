@@ -1,8 +1,10 @@
 //! Socket helpers shared by both hosts.
 
-use ringkv_wire::hello::{HandshakeStatus, Hello};
+use crate::host::LINGER_TIMEOUT;
 use std::os::fd::AsFd;
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 /// Sets `TCP_NODELAY`, keepalive and `TCP_USER_TIMEOUT`. An option that the kernel rejects is logged and skipped.
 pub fn set_options(socket: &impl AsFd) {
@@ -40,7 +42,14 @@ pub fn log_backlog_limit(remote_ip: Option<std::net::IpAddr>) {
     tracing::warn!("closed a connection to {to}, which does not read fast enough; check its load and the network");
 }
 
-/// Returns the reply that rejects `hello` with `status`.
-pub fn rejection(hello: Hello, status: HandshakeStatus) -> Hello {
-    Hello { status, from: hello.target, target: hello.from, ..hello }
+/// Lingering close: shuts down the write half, then discards input until EOF or `LINGER_TIMEOUT`.
+pub async fn linger(stream: &mut TcpStream) {
+    let drain = async {
+        if stream.shutdown().await.is_ok() {
+            let mut rest = [0; 4096];
+            while stream.read(&mut rest).await.is_ok_and(|n| n > 0) {}
+        }
+    };
+    // After a timeout the socket is dropped, which may reset the connection.
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }

@@ -1,9 +1,10 @@
 //! A connection of the epoll host: its send queue, and the task that reads and writes its socket.
 
+use crate::host::CLOSE_TIMEOUT;
 use crate::host::core_thread::READ_QUOTA_BYTES;
 use crate::host::epoll::EpollHost;
 use crate::host::outbox::Outbox;
-use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
+use crate::host::socket::linger;
 use bytes::Bytes;
 use ringkv_net::tls::Session;
 use ringkv_shard::host::{ConnId, NetEvent};
@@ -13,7 +14,7 @@ use std::io::IoSlice;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Poll, Waker, ready};
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 
@@ -207,16 +208,4 @@ async fn read(host: &EpollHost, conn: &Conn, reader: &mut ReadHalf<'_>) {
             Ok(_) | Err(_) => return,
         }
     }
-}
-
-/// Lingering close: shuts down the write half, then discards input until EOF or `LINGER_TIMEOUT`.
-pub(super) async fn linger(stream: &mut TcpStream) {
-    let drain = async {
-        if stream.shutdown().await.is_ok() {
-            let mut rest = [0; 4096];
-            while stream.read(&mut rest).await.is_ok_and(|n| n > 0) {}
-        }
-    };
-    // After a timeout the socket is dropped, which may reset the connection.
-    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }
