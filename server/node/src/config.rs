@@ -212,38 +212,41 @@ impl Config {
 /// Merges the flags over the file and fills in defaults. A list given by flags replaces the file's list.
 fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigError> {
     let tls = tls_settings(&flags, &file)?;
-    let text = |flag: Option<String>, in_file: Option<String>| flag.or(in_file);
-    let listen = parse::listen(text(flags.listen, file.listen).as_deref().unwrap_or(DEFAULT_LISTEN))?;
+    let listen = parse::listen(flags.listen.or(file.listen).as_deref().unwrap_or(DEFAULT_LISTEN))?;
     let advertise =
-        text(flags.advertise, file.advertise).map_or(Ok(listen.into()), |a| parse::address("advertise", &a))?;
+        flags.advertise.or(file.advertise).map_or(Ok(listen.into()), |a| parse::address("advertise", &a))?;
     let meta_only = flags.meta_only || file.meta_only == Some(true);
     Ok(Config {
         data_dir: flags.data_dir.or(file.data_dir).unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
-        name: text(flags.name, file.name).unwrap_or_else(|| advertise.to_string()),
-        rack: text(flags.rack, file.rack).unwrap_or_default(),
+        name: flags.name.or(file.name).unwrap_or_else(|| advertise.to_string()),
+        rack: flags.rack.or(file.rack).unwrap_or_default(),
         weight: flags.weight.or(file.weight).unwrap_or(if meta_only { 0 } else { DEFAULT_WEIGHT }),
         meta_only,
         listen,
         advertise,
-        advertise_client: text(flags.advertise_client, file.advertise_client)
+        advertise_client: flags
+            .advertise_client
+            .or(file.advertise_client)
             .map(|a| parse::address("advertise-client", &a))
             .transpose()?,
         stores: flags.stores.or(file.stores),
-        cores: match (text(flags.cores, None), file.cores) {
+        cores: match (flags.cores, file.cores) {
             (Some(flag), _) => Some(parse::cores(&flag)?),
             (None, Some(entry)) => Some(entry.resolve()?),
             (None, None) => None,
         },
-        pin: text(flags.pin, file.pin).map_or(Ok(Pin::Auto), |p| parse::pin(&p))?,
+        pin: flags.pin.or(file.pin).map_or(Ok(Pin::Auto), |p| parse::pin(&p))?,
         spin: Duration::from_micros(flags.spin_us.or(file.spin_us).unwrap_or(0)),
-        io_backend: text(flags.io_backend, file.io_backend)
+        io_backend: flags
+            .io_backend
+            .or(file.io_backend)
             .map_or(Ok(IoBackendChoice::Auto), |b| parse::io_backend(&b))?,
         seeds: parse::seeds(if flags.seeds.is_empty() { &file.seeds } else { &flags.seeds })?,
         tls,
         insecure: flags.insecure || file.insecure,
         max_protocol_version: flags.max_protocol_version.or(file.max_protocol_version).unwrap_or(VERSION),
         exit_on_stdin_close: flags.exit_on_stdin_close,
-        memory_bytes: text(flags.memory, file.memory).map(|size| parse::memory(&size)).transpose()?,
+        memory_bytes: flags.memory.or(file.memory).map(|size| parse::memory(&size)).transpose()?,
         store: file.store.resolve(&file.tables)?,
         gossip: file.gossip.resolve(),
         log: log::Settings { format: file.log_format, level: file.log_level },

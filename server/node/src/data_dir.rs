@@ -131,15 +131,11 @@ impl DataDir {
     /// Fails if the directory is locked, inaccessible, too old or in use for something else, or if its identity is
     /// corrupt, of another version or has more stores.
     pub fn open(path: &Path, stores: Option<u16>, default_stores: u16) -> Result<DataDir, DirError> {
-        let fail = |what, path: &Path| {
-            let path = path.to_owned();
-            move |source| DirError::Io { path, what, source }
-        };
         if path.is_relative() && std::env::current_dir().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             return Err(DirError::NoWorkingDir { path: path.to_owned() });
         }
-        private::create_dir_all(path).map_err(fail("create the data directory", path))?;
-        let path = path.canonicalize().map_err(fail("resolve", path))?;
+        private::create_dir_all(path).map_err(cannot("create the data directory", path))?;
+        let path = path.canonicalize().map_err(cannot("resolve", path))?;
         // This check comes before the lock, whose file another program may use too.
         reject_foreign_content(&path)?;
         // So does this one, because the lock writes the PID to its file.
@@ -283,7 +279,7 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, DirError> {
 /// # Errors
 /// [`DirError::Io`]. The file then has either its old or its new content.
 pub fn write_identity(dir: &Path, identity: &Identity) -> Result<(), DirError> {
-    let failed = |source| DirError::Io { path: dir.to_owned(), what: "write the identity file", source };
+    let failed = cannot("write the identity file", dir);
     private::replace_file(dir, IDENTITY_FILE, identity.encode().as_bytes()).map_err(failed)
 }
 
@@ -301,13 +297,9 @@ impl Drop for DirLock {
 
 fn lock(dir: &Path) -> Result<DirLock, DirError> {
     let path = dir.join(LOCK_FILE);
-    let fail = |what| {
-        let path = path.clone();
-        move |source| DirError::Io { path, what, source }
-    };
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false).mode(private::FILE_MODE);
-    let mut file = options.open(&path).map_err(fail("open"))?;
+    let mut file = options.open(&path).map_err(cannot("open", &path))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -317,11 +309,21 @@ fn lock(dir: &Path) -> Result<DirLock, DirError> {
             let holder = if holder.trim().is_empty() { "unknown".into() } else { holder.trim().to_owned() };
             return Err(DirError::Locked { dir: dir.to_owned(), holder });
         }
-        Err(e) => return Err(fail("lock")(e.into())),
+        Err(e) => return Err(cannot("lock", &path)(e.into())),
     }
     // Best effort: the PID is only for other processes' error messages, and the disk may be full.
     let _ = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "pid {}", std::process::id()));
     Ok(DirLock(file))
+}
+
+/// Returns the conversion of an OS error that occurred in the operation `what` on `path`.
+fn cannot(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirError {
+    move |source| DirError::Io { path: path.to_owned(), what, source }
+}
+
+fn entry_names(dir: &Path) -> Result<Vec<String>, DirError> {
+    let entries = std::fs::read_dir(dir).map_err(cannot("list", dir))?;
+    Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
 /// Returns whether a node creates an entry called `name` in its directory.
@@ -336,9 +338,7 @@ fn is_own_entry(name: &str) -> bool {
 ///
 /// A mount point, a service user's home directory, and the node's configuration, log and PID files are expected.
 fn reject_foreign_content(dir: &Path) -> Result<(), DirError> {
-    let entries =
-        std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
-    let names: Vec<String> = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let names = entry_names(dir)?;
     let is_expected = |name: &str| {
         let is_companion = [".toml", ".log", ".pid", ".credential"].iter().any(|suffix| name.ends_with(suffix));
         is_own_entry(name) || is_companion || name == "lost+found" || name.starts_with('.')
@@ -353,9 +353,7 @@ fn reject_foreign_content(dir: &Path) -> Result<(), DirError> {
 
 /// Fails if `dir` has stores. Their identity file was lost, and their WALs would not open under a new incarnation.
 fn reject_orphan_stores(dir: &Path) -> Result<(), DirError> {
-    let names = std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
-    for name in names.flatten() {
-        let name = name.file_name().to_string_lossy().into_owned();
+    for name in entry_names(dir)? {
         if name.starts_with(STORE_PREFIX) {
             let what = format!(
                 "{name} exists, but the identity file is missing; move that file back, or empty the directory to start \

@@ -20,7 +20,7 @@ pub use join_token::JoinToken;
 pub use member::{KEY_FILE, Member};
 pub use trust::{NODE_LIFETIME_S, Trust};
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 /// The folder in the data directory of a waiting node that has the [`Bundle`] with which `kvctl` founds a cluster.
 pub const FOUNDING_DIR: &str = "founding";
@@ -42,5 +42,5 @@ impl From<rcgen::Error> for Error {
 
 /// Returns the current time.
 pub fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

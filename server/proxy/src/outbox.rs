@@ -458,7 +458,6 @@ impl Inner {
         self.unwritten_bytes += reply.len();
         match self.out.back_mut() {
             Some(chunk) if chunk.len() + reply.len() <= SMALL_BYTES => chunk.extend_from_slice(reply),
-            _ if reply.is_empty() => {}
             _ => self.out.push_back(reply.to_vec()),
         }
     }

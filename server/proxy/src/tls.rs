@@ -5,7 +5,7 @@ use ringkv_pki::{Error, ServerFiles};
 use rustls::sign::CertifiedKey;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 
@@ -38,7 +38,7 @@ impl Acceptor {
     }
 
     fn key(&self) -> Arc<CertifiedKey> {
-        let (key, read_at) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let (key, read_at) = &mut *crate::lock(&self.current);
         if read_at.elapsed() >= RELOAD_INTERVAL {
             *read_at = Instant::now();
             match ServerFiles::read(&self.dir).and_then(|files| files.load()) {

@@ -32,12 +32,6 @@ impl Handover {
     }
 }
 
-impl From<TcpStream> for Handover {
-    fn from(socket: TcpStream) -> Handover {
-        Handover { socket, tls: None, transport: Transport::Unsecured, tenant: Tenant::CLUSTER }
-    }
-}
-
 /// Returns the role whose limits apply to a connection: the `claimed` one only for a node or an administrator. A token
 /// that claims to be a store fails to authenticate, and is neither.
 pub(crate) fn granted_role(claimed: Role, tenant: Tenant) -> Role {

@@ -1,6 +1,7 @@
 //! The figures of the process and of its data directory's file system. A figure that cannot be read is 0.
 
 use crate::memory::NodeMemory;
+use ringkv_process::machine::facts::count_open_files;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
@@ -36,14 +37,5 @@ impl Process {
 }
 
 fn open_fds(max_fds: u64) -> u64 {
-    const FDS: &str = "/proc/self/fd";
-    // Since Linux 6.2, the size of the directory is the number of descriptors.
-    if let Some(count) = std::fs::metadata(FDS).ok().map(|metadata| metadata.len()).filter(|&count| count > 0) {
-        return count;
-    }
-    match std::fs::read_dir(FDS) {
-        Ok(entries) => entries.count() as u64,
-        Err(error) if error.raw_os_error() == Some(libc::EMFILE) => max_fds,
-        Err(_) => 0,
-    }
+    count_open_files().unwrap_or_else(|error| if error.raw_os_error() == Some(libc::EMFILE) { max_fds } else { 0 })
 }

@@ -133,17 +133,16 @@ impl Stores {
     /// Returns the node's share of each keyspace's size. Forgets the counts of the keyspaces that `map` has dropped.
     pub fn keyspace_bytes(&mut self, map: &ClusterMap) -> BTreeMap<KeyspaceId, u64> {
         self.totals.keyspaces.retain(|&id, _| !map.is_dropped(id));
-        let open = self.stores.iter().filter(|store| store.is_open && !store.has_exited);
         let mut sums = BTreeMap::new();
-        open.flat_map(|store| &store.last.keyspace_bytes)
+        self.open()
+            .flat_map(|last| &last.keyspace_bytes)
             .for_each(|(&id, bytes)| *sums.entry(id).or_default() += bytes);
         sums
     }
 
     /// Returns the cause of each condition of the open stores.
     pub fn conditions(&self) -> Vec<Cause> {
-        let open = self.stores.iter().filter(|store| store.is_open && !store.has_exited);
-        open.flat_map(|store| store.last.conditions.clone()).collect()
+        self.open().flat_map(|last| last.conditions.clone()).collect()
     }
 
     /// Returns the last known stretches of each core.
@@ -153,8 +152,12 @@ impl Stores {
 
     /// Combines the gauges of the open stores.
     pub fn gauges(&self) -> Gauges {
-        let open = self.stores.iter().filter(|store| store.is_open && !store.has_exited);
-        open.map(|store| store.last.gauges).fold(Gauges::default(), Gauges::merge)
+        self.open().map(|last| last.gauges).fold(Gauges::default(), Gauges::merge)
+    }
+
+    /// Returns the last measurement of each open store.
+    fn open(&self) -> impl Iterator<Item = &StoreMetrics> {
+        self.stores.iter().filter(|store| store.is_open && !store.has_exited).map(|store| &store.last)
     }
 }
 

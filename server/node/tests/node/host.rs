@@ -6,7 +6,9 @@ mod scheduler;
 use harness::{Client, Counters, TestCore, available_hosts, hello, with_file};
 use kvnode::host::HostKind;
 use kvnode::host::core_thread::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
-use ringkv_shard::host::{Host, HostExt, NetEvent};
+use kvnode::host::handover::Handover;
+use ringkv_core::share::Tenant;
+use ringkv_shard::host::{Host, HostExt, NetEvent, Transport};
 use ringkv_storage::disk::{Disk, DiskBuf};
 use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_testbed::wait_until;
@@ -327,19 +329,20 @@ fn dial_reports_opened_or_closed() {
 #[test]
 fn core_adopts_a_handed_over_connection() {
     for core in TestCore::on_each_host(2, ConnLimits::default()) {
+        let plain = |socket| Handover { socket, tls: None, transport: Transport::Unsecured, tenant: Tenant::CLUSTER };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
         socket.set_nonblocking(true).unwrap();
         // Bytes that the client sent after its hello are still in the socket.
         client.0.send(Kind::Read, 1, b"early").unwrap();
-        core.mailbox.post(CoreMessage::Adopt { store: 1, connection: socket.into(), hello: hello(Role::Client) });
+        core.mailbox.post(CoreMessage::Adopt { store: 1, connection: plain(socket), hello: hello(Role::Client) });
         assert_eq!(client.0.read_hello().unwrap().from.store, 1);
         assert_eq!(&client.receive().unwrap().body[..], b"early");
         // A connection for an unknown store is closed.
         let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
-        core.mailbox.post(CoreMessage::Adopt { store: 9, connection: socket.into(), hello: hello(Role::Client) });
+        core.mailbox.post(CoreMessage::Adopt { store: 9, connection: plain(socket), hello: hello(Role::Client) });
         assert!(client.is_closed());
     }
 }

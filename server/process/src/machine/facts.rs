@@ -14,7 +14,7 @@ use super::{Machine, field, read};
 use ringkv_wire::store_status::host::{Clock, Facts, Limits, Memory};
 use rustix::process::{Resource, getrlimit};
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 /// Collects the facts of this process, without those of a node and without [`measure_fsync`].
 ///
@@ -38,7 +38,7 @@ pub fn collect(machine: &Machine, data_dir: &Path, probes: &Probes) -> Facts {
         cpus: std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64),
         limits: Limits {
             open_files: limit(Resource::Nofile),
-            open_files_used: count_open_files(),
+            open_files_used: count_open_files().ok(),
             locked_bytes: probes.lockable_bytes,
             file_bytes: limit(Resource::Fsize),
             address_space_bytes: limit(Resource::As).into_iter().chain(limit(Resource::Data)).min(),
@@ -61,7 +61,7 @@ pub fn collect(machine: &Machine, data_dir: &Path, probes: &Probes) -> Facts {
 
 /// Returns the time in ms since 1970, or 0 if the clock is set to an earlier time.
 pub fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
 }
 
 fn kernel_release() -> Option<String> {
@@ -81,10 +81,14 @@ fn is_clock_synchronized() -> Option<bool> {
     is_filled.then_some(state.status & libc::STA_UNSYNC == 0)
 }
 
-fn count_open_files() -> Option<u64> {
+/// Returns the number of this process's open descriptors.
+///
+/// # Errors
+/// Fails if `/proc` is unreadable, or if the count needs a descriptor and none is free.
+pub fn count_open_files() -> std::io::Result<u64> {
     // Since Linux 6.2 the size of the directory is the count, which saves listing many thousands of connections.
-    match std::fs::metadata("/proc/self/fd").ok()?.len() {
-        0 => Some(std::fs::read_dir("/proc/self/fd").ok()?.count() as u64),
-        count => Some(count),
+    match std::fs::metadata("/proc/self/fd")?.len() {
+        0 => Ok(std::fs::read_dir("/proc/self/fd")?.count() as u64),
+        count => Ok(count),
     }
 }

@@ -3,10 +3,11 @@
 //! The proxy learns whose a connection is only from its login. It therefore accepts every connection, and makes room by
 //! closing one that has not logged in. The limit itself applies at the login.
 
+use crate::lock;
 use ringkv_core::share::{Slot, Slots, network_of};
 use ringkv_wire::access::TokenHash;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 /// The connections beyond the limit that may wait for their login.
@@ -31,11 +32,6 @@ pub struct Seat {
     stranger: Slot<IpAddr>,
     user: Mutex<Option<Slot<TokenHash>>>,
     displaced: Arc<Notify>,
-}
-
-/// Poisoning is harmless: a panic under these locks cannot leave a partial update.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Seats {
