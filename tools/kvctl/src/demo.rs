@@ -29,6 +29,7 @@ use rustix::fs::{FlockOperation, flock};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::output::strings;
 use cluster::{Demo, NODES_MAX, Processes};
 use runner::Runner;
 use scenarios::tour::Input;
@@ -86,7 +87,8 @@ enum Scenario {
     Cart,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 enum IoBackend {
     /// The fastest backend that works on this machine.
     Auto,
@@ -94,16 +96,6 @@ enum IoBackend {
     Glommio,
     /// Ordinary system calls.
     Epoll,
-}
-
-impl IoBackend {
-    fn name(self) -> &'static str {
-        match self {
-            IoBackend::Auto => "auto",
-            IoBackend::Glommio => "glommio",
-            IoBackend::Epoll => "epoll",
-        }
-    }
 }
 
 /// A variant of the demo, with whatever can be refused before a node starts.
@@ -293,7 +285,7 @@ fn remove_stale_dirs(demos: &Path) {
 
 /// Returns example commands for a cluster that was left running.
 fn keep_instructions(cluster: &Cluster) -> String {
-    let seeds: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
+    let seeds = strings(cluster.addresses());
     let exe = std::env::current_exe().map_or_else(|_| "kvctl".to_owned(), |exe| exe.display().to_string());
     let pids: Vec<String> = cluster.nodes().iter().filter_map(Node::pid).map(|pid| pid.to_string()).collect();
     let first = seeds.first().cloned().unwrap_or_default();

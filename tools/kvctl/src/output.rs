@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use comfy_table::{Row, Table, TableStyle};
+use comfy_table::{Table, TableStyle};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 pub use ringkv_admin::text::{count, names, time_text};
 pub use ringkv_backup::line::{escaped, write_escaped};
@@ -21,8 +21,13 @@ pub fn print_result(args: &ClusterArgs, json: serde_json::Value, text: impl Disp
 /// Returns an empty table without borders.
 pub fn table(header: impl IntoIterator<Item: Display>) -> Table {
     let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(Row::from(header.into_iter().map(|name| name.to_string())));
+    table.load_style(TableStyle::new()).set_header(strings(header));
     table
+}
+
+/// Returns the text of each item.
+pub fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
 }
 
 /// Returns the text of a table cell that may be empty.

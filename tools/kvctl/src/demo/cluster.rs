@@ -20,6 +20,7 @@ use super::runner::{STEP_TIMEOUT, repeat};
 use super::{DemoArgs, lock};
 use crate::ClusterArgs;
 use crate::monitor::dashboard::Dashboard;
+use crate::output::strings;
 pub use actions::Action;
 pub use processes::{Done, NODES_MAX, Processes};
 
@@ -50,7 +51,7 @@ pub struct Demo {
 impl Demo {
     /// Founds a cluster of the waiting `processes`. Returns once it is healthy, and every store knows the keyspaces.
     pub async fn found(processes: Arc<Mutex<Processes>>, args: &DemoArgs, setup: Setup) -> anyhow::Result<Arc<Demo>> {
-        let seeds = lock(&processes).cluster.addresses().iter().map(ToString::to_string).collect();
+        let seeds = strings(lock(&processes).cluster.addresses());
         let timeout_ms = Some(STEP_TIMEOUT.as_millis() as u32);
         // The demo's cluster is unsecured, whatever credential the environment has.
         let target = ClusterArgs { seeds, timeout_ms, credential: None.into(), ..ClusterArgs::default() };

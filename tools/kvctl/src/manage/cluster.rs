@@ -19,8 +19,8 @@ use tokio::time::Instant;
 
 use crate::cli::times::parse_duration;
 use crate::manage::keyspace::{parse_replicas, parse_shards};
-use crate::monitor::scope::short_table;
-use crate::output::{count, or_dash, print_result};
+use crate::monitor::scope::{rack_cell, short_table};
+use crate::output::{count, print_result};
 use crate::security::tls::founding::SecurityArgs;
 use crate::security::tls::join;
 use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
@@ -274,8 +274,7 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
         let rack = &node.rack;
         let weight = node.weight;
         let stores = node.stores;
-        let rack_cell = or_dash(Some(rack).filter(|rack| !rack.is_empty()));
-        let cells = [&node.id as &dyn ToString, name, address, &rack_cell, &weight, &stores];
+        let cells = [&node.id as &dyn ToString, name, address, &rack_cell(rack), &weight, &stores];
         nodes.push(Vec::from(cells.map(ToString::to_string)));
         objects.push(
             json!({"node": node.id, "name": name, "address": address, "rack": rack, "weight": weight, "stores": stores}),

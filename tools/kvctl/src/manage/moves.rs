@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::ClusterArgs;
 use crate::cli::times::parse_duration;
-use crate::output::{count, names, or_dash, print_result, table};
+use crate::output::{count, names, or_dash, print_result, strings, table};
 use watch::watch;
 
 /// The most moves that a table shows. The JSON has all.
@@ -161,7 +161,7 @@ pub fn to_json(report: &PlanReport) -> Value {
         "bytes_left": report.bytes_left(),
         "running": Value::from_iter(report.running.iter().map(object)),
         "pending": Value::from_iter(report.pending.iter().map(object)),
-        "rewriting": Value::from_iter(report.rewriting.iter().map(ToString::to_string)),
+        "rewriting": strings(&report.rewriting),
         "down": report.down,
         "obstacles": report.obstacles,
     })

@@ -19,7 +19,7 @@ use serde_json::json;
 use super::wait::{self, Progress};
 use crate::ClusterArgs;
 use crate::cli::times::parse_duration;
-use crate::output::{count, names, print_result};
+use crate::output::{count, names, print_result, strings};
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
@@ -99,7 +99,7 @@ fn print(args: &ClusterArgs, repair: &Repair, elapsed: Duration) {
     let mut objects = Vec::new();
     for ((store, reason), shards) in problems {
         errln!("kvctl: {store} {reason}. Shards: {}", names(shards));
-        let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
+        let shards = strings(shards.iter());
         objects.push(json!({"store": store.to_string(), "reason": reason, "shards": shards}));
     }
     let json = json!({

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::keyspace::parse_shards;
 use super::wait::{self, Progress};
 use crate::cli::times::parse_duration;
-use crate::output::{count, names, print_result};
+use crate::output::{count, names, print_result, strings};
 use crate::{ClusterArgs, refused};
 
 const EXIT_CODES: &str = "\
@@ -144,7 +144,7 @@ fn print(args: &ClusterArgs, map: &ClusterMap, target: &SplitTarget, started: &[
         "epoch": map.epoch,
         "complete": progress.left() == 0,
         "started": Vec::from_iter(started.iter().map(split)),
-        "splitting": Vec::from_iter(progress.running.iter().map(ToString::to_string)),
+        "splitting": strings(&progress.running),
         "not_started": progress.unstarted,
         "pools": Vec::from_iter(pools.iter().map(|(pool, shards)| json!({"pool": pool, "shards": shards}))),
     });

@@ -1,11 +1,9 @@
 //! `kvctl verify`: compares the replicas of every shard by digest, and waits for the result.
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use ringkv_admin::StoreId;
 use ringkv_admin::wait::Verification;
 use ringkv_wire::msg::admin::ShardVerification;
 use serde_json::json;
@@ -13,7 +11,7 @@ use serde_json::json;
 use super::wait::{self, Progress};
 use crate::ClusterArgs;
 use crate::cli::times::parse_duration;
-use crate::output::{count, or_dash, print_result, table};
+use crate::output::{count, or_dash, print_result, strings, table};
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
@@ -48,13 +46,12 @@ pub async fn run(args: VerifyArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn print(args: &ClusterArgs, shards: &[ShardVerification]) {
-    let names = |stores: &BTreeSet<StoreId>| Vec::from_iter(stores.iter().map(ToString::to_string));
     let mut rows = table(["shard", "differing replicas", "not checked"]);
     let mut problems = Vec::new();
     for found in shards.iter().filter(|it| !it.differing.is_empty() || !it.unchecked.is_empty()) {
         let shard = found.shard.to_string();
-        let differing = names(&found.differing);
-        let unchecked = names(&found.unchecked);
+        let differing = strings(&found.differing);
+        let unchecked = strings(&found.unchecked);
         problems.push(json!({"shard": shard, "differing": differing, "unchecked": unchecked}));
         let [differing, unchecked] = [differing, unchecked].map(|it| or_dash((!it.is_empty()).then(|| it.join(", "))));
         rows.add_row([shard, differing, unchecked]);

@@ -13,7 +13,7 @@ use ringkv_admin::{NodeId, Survey};
 use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
-use super::scope::{HINT, Scope};
+use super::scope::{HINT, Scope, rack_cell};
 use crate::ClusterArgs;
 use crate::output::table;
 
@@ -154,7 +154,7 @@ impl PoolRing {
                 format!("n{}", node.node),
                 node.name.clone(),
                 node.map_state.clone(),
-                if node.rack.is_empty() { "-".to_owned() } else { node.rack.clone() },
+                rack_cell(&node.rack),
                 node.weight.to_string(),
                 percent(node.positions, POSITIONS),
                 format!("{} ({})", node.replicas, percent(node.replicas, all_replicas)),

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use comfy_table::{Table, TableStyle};
 use ringkv_shard::data_dir::{IDENTITY_FILE, parse_store_dir};
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::{DiskError, StorageError};
@@ -15,6 +14,7 @@ use serde_json::json;
 use super::Corruption;
 use super::data_dir::{self, LockMode};
 use super::tables::{OpenTable, Record, StoreTables, TableFile, display_key, list_store_tables, standalone_table};
+use crate::output::table;
 
 /// Read-only SSTable commands. They exit with 4 if a table or a manifest is corrupt.
 #[derive(Debug, Subcommand)]
@@ -152,9 +152,7 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         ("largest_key", "largest key"),
     ];
     let mut tables = Tables::find(args).await?;
-    let mut output = Table::new();
-    let header = ["file"].into_iter().chain(columns.map(|(_, title)| title));
-    output.load_style(TableStyle::new()).set_header(header);
+    let mut output = table(["file"].into_iter().chain(columns.map(|(_, title)| title)));
     for at in 0..tables.files.len() {
         let Some(table) = tables.open(at).await? else { continue };
         let file = &tables.files[at];

@@ -5,7 +5,7 @@ mod row;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use comfy_table::{Table, TableStyle};
+use comfy_table::Table;
 use ringkv_shard::data_dir::WAL_DIR;
 use ringkv_shard::offline::durable_batch;
 use ringkv_storage::disk::Disk;
@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::{Corruption, unquoted};
+use crate::output::table;
 use row::Row;
 
 /// Read-only WAL commands. They exit with 4 if the WAL is corrupt.
@@ -69,7 +70,7 @@ async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, j
         }
         remaining -= 1;
         let row = Row::from_record(located);
-        if json { crate::print_or_exit(row.to_json()) } else { crate::print_or_exit(row) }
+        if json { crate::print_or_exit(json!(row)) } else { crate::print_or_exit(row) }
     };
     match read(&dir, print).await? {
         Ok(inspected) => {
@@ -233,8 +234,7 @@ fn shard_json(shard: &RecoveredShard) -> Value {
 
 fn shards_table(shards: &[RecoveredShard]) -> Table {
     let names = ["shard", "state", "term", "vote", "compacted_index", "first", "last", "entries", "flushed"];
-    let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(names);
+    let mut table = table(names);
     for shard in shards.iter().map(shard_json) {
         table.add_row(names.map(|name| unquoted(&shard[name])));
     }

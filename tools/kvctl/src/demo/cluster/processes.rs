@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::demo::DemoArgs;
-use crate::output::{count, names};
+use crate::output::{count, names, word};
 
 /// The most nodes that the page runs at a time.
 pub const NODES_MAX: usize = 9;
@@ -56,7 +56,7 @@ impl Processes {
     /// Starts the nodes in `dir`. They wait for the command that founds the cluster.
     pub fn start(args: &DemoArgs, kvnode: PathBuf, dir: &Path) -> anyhow::Result<Processes> {
         let mut cluster = Cluster::new(kvnode, dir.to_owned(), args.nodes)?;
-        cluster.set_flag("--io-backend", args.io_backend.name());
+        cluster.set_flag("--io-backend", word(args.io_backend));
         // With `--ui`, the nodes outlive Ctrl-C, so that the checker can read its writes once more.
         cluster.options =
             SpawnOptions { ignores_terminal: args.keep || args.ui, outlives_parent: args.keep, cpu: None };

@@ -1,12 +1,13 @@
 //! Requests that go to one chosen store. The real client would find the leader by itself, and hide the attempts.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use ringkv::ReadLevel;
 use ringkv_net::admin::round_trip;
 use ringkv_net::{Dialer, Stream};
+use ringkv_process::machine::facts::wall_ms;
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::eventual::clock::Dot;
@@ -98,7 +99,7 @@ impl<'m> Target<'m> {
         let bytes_max = if keyspace.eventual.is_some() { EVENTUAL_KEY_BYTES_MAX } else { KEY_BYTES_MAX };
         ensure!((1..=bytes_max).contains(&key.len()), "the key has {} bytes; it needs 1 to {bytes_max}", key.len());
         let shard = map.shard_of(keyspace.id, &key).context("the map lacks the key's shard")?;
-        let expiry_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64 + EXPIRY_DEFAULT_MS;
+        let expiry_ms = wall_ms() + EXPIRY_DEFAULT_MS;
         Ok(Target { map, keyspace, shard, key, client: ClientId(rand::random()), expiry_ms })
     }
 

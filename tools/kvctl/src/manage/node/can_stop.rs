@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::manage::wait;
 use crate::monitor::scope::{abridge, resolve};
-use crate::output::{count, names, print_result};
+use crate::output::{count, names, print_result, strings};
 use crate::{ClusterArgs, EXIT_REFUSED, EXIT_UNFINISHED};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -127,7 +127,7 @@ fn to_json(map: &ClusterMap, nodes: &[NodeId], answer: &Answer) -> Value {
             "cause": risk.danger,
             "description": risk.description,
             "remedy": risk.remedies().collect::<Vec<_>>().join(" "),
-            "shards": Value::from_iter(risk.shards.iter().map(ToString::to_string)),
+            "shards": strings(&risk.shards),
             "not_counted": Value::from_iter(not_counted),
         })
     });

@@ -133,7 +133,7 @@ fn nodes_table(rows: &[Row]) -> Table {
             or_dash(Some(&row.name).filter(|name| **name != row.address)),
             row.address.clone(),
             row.map_state.clone(),
-            or_dash(Some(&row.rack).filter(|rack| !rack.is_empty())),
+            rack_cell(&row.rack),
             row.weight.to_string(),
             row.stores.to_string(),
             row.replicas.to_string(),

@@ -20,7 +20,7 @@ use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 
 use super::snapshot::{EventKind, Severity, Snapshot};
-use crate::output::count;
+use crate::output::{count, strings};
 use events::{EventLog, NodeTracker};
 use leaders::LeaderTracker;
 use moves::MoveTracker;
@@ -203,7 +203,7 @@ impl Model {
             Some(state) => state.replies.values().filter_map(|reply| Some(reply.as_ref().err()?.to_string())).collect(),
             None => self.seed_errors.values().cloned().collect(),
         };
-        let mut quoted: Vec<String> = causes.iter().take(CAUSES_MAX).map(ToString::to_string).collect();
+        let mut quoted = strings(causes.iter().take(CAUSES_MAX));
         quoted.extend((causes.len() > CAUSES_MAX).then(|| format!("and {} more", causes.len() - CAUSES_MAX)));
         let (who, check) = if self.cluster.is_some() { ("node", "the network") } else { ("seed", "--seeds") };
         format!("no {who} answers ({}). Check the nodes and {check}; the dashboard keeps trying.", quoted.join("; "))

@@ -1,7 +1,6 @@
 //! The output of `kvctl status`: the summary, the tables and the JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 
 use bytesize::ByteSize;
 use comfy_table::Table;
@@ -16,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::eventual;
 use crate::monitor::scope::abridge;
-use crate::output::{move_label, names, or_dash as cell, table};
+use crate::output::{move_label, names, or_dash as cell, strings, table};
 
 /// The most error messages that the summary quotes for one cause.
 const DETAILS_MAX: usize = 3;
@@ -91,10 +90,6 @@ fn shard_states(map: &ClusterMap, health: &Health, replies: &Replies) -> Vec<Str
     }
     lines.extend(eventual::summary(map, health, replies));
     lines
-}
-
-fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
-    items.into_iter().map(|item| item.to_string()).collect()
 }
 
 /// Returns the assessment as one object. `docs/operate/health.md` describes its fields.

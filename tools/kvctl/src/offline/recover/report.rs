@@ -9,7 +9,7 @@ use ringkv_wire::msg::recovery::{Fate, RecoveryReport};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo};
 use serde_json::{Value, json};
 
-use crate::output::{names, or_dash, table, time_text};
+use crate::output::{names, or_dash, strings, table, time_text};
 
 /// The last line of a report that the operator has not accepted.
 pub const PROPOSED: &str = "Nothing was changed. Make sure that the lost nodes stay stopped, then add --accept-loss.";
@@ -154,10 +154,10 @@ impl<'a> Summary<'a> {
             "new_cluster": self.new_cluster.filter(|_| state != State::NotNeeded).map(|id| id.to_string()),
             "surviving_nodes": nodes(false),
             "lost_nodes": nodes(true),
-            "corrupt_stores": Vec::from_iter(self.corrupt_stores.iter().map(ToString::to_string)),
-            "corrupt_shards": Vec::from_iter(self.corrupt_shards.iter().map(ToString::to_string)),
+            "corrupt_stores": strings(&self.corrupt_stores),
+            "corrupt_shards": strings(&self.corrupt_shards),
             "silent_nodes": self.silent_nodes,
-            "unavailable_shards": Vec::from_iter(self.unavailable.iter().map(ToString::to_string)),
+            "unavailable_shards": strings(&self.unavailable),
             "meta_group_intact": self.is_meta_intact(),
             "keyspaces": Vec::from_iter(self.map.keyspaces.iter().map(keyspace)),
         })

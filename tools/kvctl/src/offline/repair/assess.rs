@@ -83,10 +83,10 @@ impl TableHealth {
         }
     }
 
-    /// Returns the table's highest version, if known.
-    fn version_max(&self) -> Option<u64> {
+    /// Returns the table, unless it is missing or unreadable.
+    fn table(&self) -> Option<&OpenTable> {
         match self {
-            TableHealth::Intact(table) | TableHealth::Partial { table, .. } => Some(table.entries_and_versions().2),
+            TableHealth::Intact(table) | TableHealth::Partial { table, .. } => Some(table),
             TableHealth::Missing(_) | TableHealth::Unreadable(_) => None,
         }
     }
@@ -160,7 +160,7 @@ impl TreeAssessment {
     pub async fn last_flush(&self) -> FlushRecords {
         let mut found = FlushRecords::default();
         for (_, health) in &self.tables {
-            let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { continue };
+            let Some(table) = health.table() else { continue };
             let mut blocks = table.blocks();
             while let Some((_, records)) =
                 blocks.next().await.filter(|(block, _)| table.first_keyspace(*block) == INTERNAL_KEYSPACE)
@@ -183,12 +183,13 @@ impl TreeAssessment {
     fn may_have_lost_sessions(&self, at: usize) -> bool {
         let (file, health) = &self.tables[at];
         let Some(listed) = file.listed().filter(|_| health.lost_system_keys()) else { return false };
-        if health.version_max().is_some_and(|max| version::index_of(max) < self.flush_point.index) {
+        let version_max = health.table().map(|table| table.entries_and_versions().2);
+        if version_max.is_some_and(|max| version::index_of(max) < self.flush_point.index) {
             return false;
         }
         let bounds = &listed.entry.bounds;
         let shadows = |(newer, health): &(TableFile, TableHealth)| {
-            let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { return false };
+            let Some(table) = health.table() else { return false };
             let (from, to) = table.key_bounds();
             let is_newer = newer.listed().is_some_and(|newer| newer.newer_runs < listed.newer_runs);
             let covers_end = to.0 > INTERNAL_KEYSPACE || (bounds.largest() <= to && !bounds.is_largest_truncated());

@@ -13,16 +13,22 @@ use crate::offline::{objects, unquoted};
 const KEY_DISPLAY_CHARS: usize = 32;
 
 /// The printable fields of one WAL record.
+#[derive(serde::Serialize)]
 pub struct Row {
     segment: u64,
     batch: u64,
     /// The batch in which the record ends. It differs from `batch` only for a fragmented entry.
+    #[serde(rename = "ends_in_batch")]
     end_batch: u64,
     offset: u64,
     kind: &'static str,
-    shard: Option<ShardId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shard: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     term: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     index: Option<u64>,
+    #[serde(flatten)]
     details: Map<String, Value>,
 }
 
@@ -47,33 +53,15 @@ impl Row {
         let segment = start.segment;
         let batch = start.number;
         let offset = start.offset;
-        Row { segment, batch, end_batch, offset, kind: kind(record), shard: shard_of(record), term, index, details }
-    }
-
-    /// Returns the row as a JSON object.
-    pub fn to_json(&self) -> Value {
-        let mut all = self.details.clone();
-        all.extend([
-            ("segment".to_owned(), json!(self.segment)),
-            ("offset".to_owned(), json!(self.offset)),
-            ("batch".to_owned(), json!(self.batch)),
-            ("ends_in_batch".to_owned(), json!(self.end_batch)),
-            ("kind".to_owned(), json!(self.kind)),
-        ]);
-        let known = [
-            ("shard", self.shard.map(|shard| json!(shard.to_string()))),
-            ("term", self.term.map(Value::from)),
-            ("index", self.index.map(Value::from)),
-        ];
-        all.extend(known.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
-        Value::Object(all)
+        let shard = shard_of(record).map(|shard| shard.to_string());
+        Row { segment, batch, end_batch, offset, kind: kind(record), shard, term, index, details }
     }
 }
 
 impl std::fmt::Display for Row {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let number = |n: Option<u64>| n.map_or_else(String::new, |n| n.to_string());
-        let shard = self.shard.map_or_else(String::new, |shard| shard.to_string());
+        let shard = self.shard.as_deref().unwrap_or_default();
         let segment = self.segment;
         let batch = self.batch;
         let kind = self.kind;
