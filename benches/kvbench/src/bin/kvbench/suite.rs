@@ -74,8 +74,8 @@ pub struct SuiteArgs {
     /// Directory of kvnode, kvctl and kvproxy [default: that of kvbench].
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// The other kvnode of the group `cpu` [default: the same program, which shows the noise]. The row `client-cpu`
-    /// of the group `targets` uses the kvbench beside it.
+    /// The other kvnode of the groups `cpu` and `stores` [default for `cpu`: the same program, which shows the noise].
+    /// The group `stores`, and the row `client-cpu` of the group `targets`, use the kvbench beside it.
     #[arg(long, value_name = "FILE")]
     baseline_kvnode: Option<PathBuf>,
     /// Fails the group `costs` if instructions or allocations exceed their budgets in this file by more than 10%.
@@ -87,7 +87,7 @@ pub struct SuiteArgs {
     /// Writes all measurements to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Writes a chart of the standard groups to this file.
+    /// Writes a chart of the standard groups and of `stores` to this file.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
 }
@@ -156,8 +156,8 @@ fn choose_groups(args: &SuiteArgs) -> anyhow::Result<(Vec<Group>, Vec<Group>)> {
     groups.retain(|group| !is_experiment(group) || args.groups.contains(group));
     let experiments: Vec<_> = groups.iter().copied().filter(is_experiment).collect();
     let has_targets = groups.contains(&Group::Targets);
-    let uses_baseline = has_targets || groups.contains(&Group::Cpu);
-    ensure!(args.baseline_kvnode.is_none() || uses_baseline, "--baseline-kvnode needs --groups cpu or targets");
+    let uses_baseline = has_targets || groups.contains(&Group::Cpu) || groups.contains(&Group::Stores);
+    ensure!(args.baseline_kvnode.is_none() || uses_baseline, "--baseline-kvnode needs --groups cpu, stores or targets");
     ensure!(args.rows.is_empty() || has_targets, "--rows needs --groups targets");
     ensure!(args.budgets.is_none() || groups.contains(&Group::Costs), "--budgets needs --groups costs");
     ensure!(args.url.is_none() || experiments.is_empty(), "an experiment starts its own nodes; omit --url");

@@ -1,18 +1,48 @@
-//! Presents the rows as dot plots, with one marker per system in each of three logarithmic panels.
+//! Presents the rows as dot plots, with one marker per system in each logarithmic panel.
 
 use std::io;
 
 use kvbench::report::chart::{self, Axis, Plot, Series};
-use kvbench::report::format::{count, time};
+use kvbench::report::figures::{Figure, median};
+use kvbench::report::format::{count, distinct, time};
 
-use super::plan::{Row, System};
+use super::experiments::stores::{self, Quantity};
+use super::plan::{Group, Row, System};
 use super::results::{Results, Sample};
 
 /// Writes `results` as an SVG document.
 pub fn write(results: &Results, to: impl io::Write) -> io::Result<()> {
     let heading = if results.quick { "kvbench suite, quick mode" } else { "kvbench suite" };
     let chart = |rows: &[Row]| Some((rows.first()?.group.title().to_owned(), plot(results, rows)));
-    chart::write(heading, &results.machine, &results.groups().filter_map(chart).collect::<Vec<_>>(), to)
+    let mut charts: Vec<_> = results.groups().filter_map(chart).collect();
+    for (subject, quantities) in stores::CHARTS {
+        let title = format!("{}: {subject}", Group::Stores.title());
+        charts.extend(plot_stores(results, quantities).map(|plot| (title, plot)));
+    }
+    chart::write(heading, &results.machine, &charts, to)
+}
+
+/// Returns one panel of medians for each of `quantities`, or `None` if the group `stores` has no figures.
+fn plot_stores(results: &Results, quantities: &[Quantity]) -> Option<Plot<'static>> {
+    let dataset = Group::Stores.experiment_dataset(results.quick)?;
+    let figures = results.figures.iter().filter(|figure| figure.table.starts_with(Group::Stores.title()));
+    let rows = distinct(figures.clone().map(|figure| figure.row.clone()));
+    let columns = distinct(figures.clone().map(|figure| &figure.column));
+    let panel = |quantity: &Quantity| {
+        let table = quantity.table(dataset);
+        let series = |(style, &column): (usize, &&String)| {
+            let point = |(row, at): (&String, i32)| {
+                let is_in_cell = |it: &&Figure| it.table == table && it.row == *row && it.column == *column;
+                let runs: Vec<_> = figures.clone().filter(is_in_cell).map(|figure| figure.value).collect();
+                (!runs.is_empty()).then(|| (median(runs), f64::from(at)))
+            };
+            Series { name: column.clone(), style, points: rows.iter().zip(0..).filter_map(point).collect() }
+        };
+        let axis = Axis { title: quantity.name, is_logarithmic: true, label: count };
+        (axis, columns.iter().enumerate().map(series).collect())
+    };
+    let panels = quantities.iter().map(panel).collect();
+    (!rows.is_empty()).then_some(Plot::Dots(rows, panels))
 }
 
 fn plot(results: &Results, rows: &[Row]) -> Plot<'static> {

@@ -9,6 +9,7 @@ pub mod callgrind;
 mod costs;
 mod kernel;
 mod stalls;
+pub mod stores;
 pub mod targets;
 
 impl Suite<'_> {
@@ -21,6 +22,7 @@ impl Suite<'_> {
             Group::Stalls => self.check_stalls(dataset).await,
             Group::Costs => self.count_costs(dataset).await,
             Group::Cpu => self.compare_programs(dataset).await,
+            Group::Stores => self.compare_stores(dataset).await,
             Group::Tls => self.compare_tls(dataset).await,
             Group::Commands => self.compare_commands(dataset).await,
             Group::Transactions => self.compare_transfers(dataset).await,

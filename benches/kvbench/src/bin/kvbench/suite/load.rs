@@ -1,11 +1,12 @@
 //! Loads a dataset, and measures one case on it.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvbench::{
-    Bench, Errors, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, Sharded,
-    ThreadConfig, Workload,
+    Bench, Errors, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, Report, RunOptions,
+    Sharded, ThreadConfig, Workload,
 };
 use ringkv::Credential;
 use ringkv::eventual::Resolve;
@@ -14,7 +15,7 @@ use ringkv_testbed::Process;
 
 use super::machine::Machine;
 use super::plan::{Access, Case, Dataset, Load, System};
-use super::process::{POLL_INTERVAL, STEP_TIMEOUT};
+use super::process::{POLL_INTERVAL, STEP_TIMEOUT, run_to_end};
 use super::results::Sample;
 use super::servers::{Servers, Setup};
 
@@ -167,6 +168,38 @@ pub async fn measure(
         ensure!(flushed < dataset.bytes() as f64 / 10.0, "the nodes have flushed their memtables; use fewer --seconds");
     }
     Ok(Sample::new(&report, after.0 - before.0, after.1.zip(before.1).map(|(after, before)| after - before)))
+}
+
+/// Lets the kvbench `program`, which may be of another build, warm up and measure `case` on ringkv. The case is a
+/// closed loop of single calls from one client. Fails if any call fails or returns a wrong result.
+pub async fn run_program(
+    machine: &Machine,
+    program: &Path,
+    servers: &Servers,
+    case: &Case,
+    seconds: f64,
+    seed: u64,
+) -> anyhow::Result<PhaseReport> {
+    let Case { dataset, load } = case;
+    // On a tmpfs, the program's fdatasync probe does not compete with the servers for their disk.
+    let mut line = format!(
+        "{} --url ringkv://{}/default --keys {} --value-bytes {} --tasks {} --pin {} --seed {seed} \
+         --seconds {seconds} --warmup {} --timeout-ms {} --probe-dir /dev/shm --json -",
+        load.kind.name(),
+        servers.addresses.join(","),
+        dataset.keys,
+        dataset.value_bytes,
+        load.callers,
+        machine.load_cpu,
+        seconds * WARMUP_SHARE,
+        CALL_TIMEOUT.as_millis(),
+    );
+    if let PhaseKind::Mixed { reads_percent } = load.kind {
+        line += &format!(" --reads-percent {reads_percent}");
+    }
+    let json = run_to_end(program, &line.split(' ').collect::<Vec<_>>()).await?;
+    let mut report: Report = serde_json::from_str(&json).context("cannot read the report of kvbench")?;
+    report.phases.pop().context("kvbench has reported no phase")
 }
 
 /// Returns a workload of `load` on `dataset` that lasts for `seconds`.

@@ -66,6 +66,8 @@ pub enum Group {
     Costs,
     /// Experiment: server CPU per get and put, against --baseline-kvnode
     Cpu,
+    /// Experiment: batching with 1 to 16 stores per node, against Valkey and --baseline-kvnode
+    Stores,
     /// Experiment: TLS against plaintext
     Tls,
     /// Experiment: compare-and-set against put, and gets beside scans
@@ -94,6 +96,7 @@ impl Group {
             Group::Layout => "Data layout",
             Group::Proxy => "Redis protocol",
             Group::Cpu => "Two builds",
+            Group::Stores => "Stores per node",
             Group::Tls => "TLS",
             Group::Commands => "Commands and scans",
             Group::Transactions => "Transactions",
@@ -107,6 +110,7 @@ impl Group {
         let dataset = match self {
             Group::Cpu | Group::Tls | Group::Eventual => dataset(100_000, 100),
             Group::Costs => COUNTED,
+            Group::Stores => dataset(300_000, 100),
             Group::Commands => dataset(20_000, 100),
             Group::Transactions => dataset(100_000, 1),
             Group::Pipelines | Group::Targets | Group::Stalls => BASE,
@@ -125,6 +129,9 @@ pub struct Dataset {
     pub memory_mib: Option<u32>,
     /// ringkv's shard count, if it is not the default.
     pub shards: Option<u32>,
+    /// The stores of each ringkv node, and the groups of [`System::ValkeyGroups`], if they are not the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stores: Option<u16>,
 }
 
 impl Dataset {
@@ -262,7 +269,7 @@ impl Case {
 }
 
 const fn dataset(keys: u64, value_bytes: usize) -> Dataset {
-    Dataset { keys, value_bytes, memory_mib: None, shards: None }
+    Dataset { keys, value_bytes, memory_mib: None, shards: None, stores: None }
 }
 
 const fn load(kind: PhaseKind, callers: usize) -> Load {

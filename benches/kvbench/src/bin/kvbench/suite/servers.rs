@@ -89,7 +89,8 @@ impl Servers {
         if nodes > 0 {
             servers.found_cluster(machine, setup, dataset).await?;
         } else if system != System::Ringkv {
-            servers.ports = Port::reserve_block(if system == System::ValkeyGroups { 9 } else { 6 })?;
+            let groups = dataset.stores.unwrap_or(3);
+            servers.ports = Port::reserve_block(if system == System::ValkeyGroups { 3 * groups } else { 6 })?;
             servers.restart_peers(machine, setup, dataset).await?;
         }
         Ok(servers)
@@ -99,6 +100,10 @@ impl Servers {
         // A node that may use one CPU has one store by default.
         self.cluster.clear_flags();
         self.cluster.set_flag("--memory", dataset.memory_mib.map(|mib| format!("{mib}MiB")).unwrap_or_default());
+        if let Some(stores) = dataset.stores {
+            self.cluster.set_flag("--cores", "1");
+            self.cluster.set_flag("--stores", stores.to_string());
+        }
         if matches!(setup, Setup::Counted { under_callgrind: true, .. }) {
             callgrind::wrap(&mut self.cluster);
         }
@@ -125,7 +130,7 @@ impl Servers {
         let ports: Vec<_> = self.ports.iter().map(Port::number).collect();
         let (client_ports, peer_ports) = ports.split_at(match setup {
             Setup::VolatileValkey(count) => count,
-            Setup::Usual(System::ValkeyGroups) => 9,
+            Setup::Usual(System::ValkeyGroups) => ports.len(),
             _ => 3,
         });
         let has_primary = matches!(setup, Setup::Usual(System::Valkey | System::ValkeyGroups | System::Kvrocks));

@@ -40,7 +40,9 @@ fn conditions(results: &Results) -> String {
         lines.push("\"Per CPU s\" is keys per second of CPU time, summed over all servers.".into());
         lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
     }
+    let has_stores = results.figures.iter().any(|figure| figure.table.starts_with(Group::Stores.title()));
     let warnings = [
+        (has_stores, "A row that names its stores per node has as many Valkey groups, instead of the defaults below."),
         (!results.figures.is_empty(), "A cell with a range is the median of alternating runs."),
         (results.costs.iter().any(Cost::is_imprecise), "**The machine was too busy for precise counts.**"),
         (results.quick, "**Quick mode: these figures only check the set-up.**"),

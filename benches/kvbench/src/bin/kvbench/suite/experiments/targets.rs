@@ -4,13 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::ValueEnum;
+use kvbench::Ycsb;
 use kvbench::report::figures::{Figure, Goal};
-use kvbench::{Report, Ycsb};
 
 use super::stalls;
-use crate::suite::load::{self, IDLE_WAIT, WARMUP_SHARE};
+use crate::suite::load::{self, IDLE_WAIT};
 use crate::suite::plan::{self, Access, BASE, Case, Dataset, GET, Group, Load, MIX, PUT, System};
-use crate::suite::process::run_to_end;
 use crate::suite::servers::{Servers, Setup};
 use crate::suite::{Suite, or_all};
 
@@ -229,18 +228,8 @@ impl Suite<'_> {
                 Ok(stalls::median_read_p99_us(&[report]))
             }
             Meter::ClientCpu(program) => {
-                let line = format!(
-                    "get --url ringkv://{}/default --keys {} --tasks {} --pin {} --seconds {seconds} --warmup {} \
-                     --json -",
-                    servers.addresses.join(","),
-                    dataset.keys,
-                    side.load.callers,
-                    self.machine.load_cpu,
-                    seconds * WARMUP_SHARE,
-                );
-                let json = run_to_end(program, &line.split(' ').collect::<Vec<_>>()).await?;
-                let report: Report = serde_json::from_str(&json).context("cannot read the report of kvbench")?;
-                report.phases.first().and_then(|phase| phase.client_cpu_us).context("kvbench has reported no CPU time")
+                let report = load::run_program(self.machine, program, servers, &case, seconds, seed).await?;
+                report.client_cpu_us.context("kvbench has reported no CPU time")
             }
         }
     }
