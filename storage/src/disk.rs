@@ -6,7 +6,6 @@
 //! - [`posix::PosixDisk`] makes blocking system calls on a helper thread.
 //! - [`fault::FaultDisk`] is an in-memory disk that injects faults, for tests and simulation.
 
-pub mod blocking_thread;
 #[cfg(test)]
 mod conformance;
 pub mod displaced;

@@ -40,7 +40,7 @@ use waiters::{AppendHandle, AppendStatus, Waiters};
 use writer::State;
 
 /// The role of a replica, as recorded in its own WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum ReplicaState {
     /// A voting member of the Raft group.

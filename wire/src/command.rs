@@ -371,7 +371,7 @@ impl Item {
         let number = r.u64()?;
         let key = if key_bytes == 0 { first_key.clone() } else { r.take(key_bytes.into())? };
         if key_bytes > 0 && key == first_key {
-            return Err(WireError::InvalidValue { what: "length of a repeated first key", got: key_bytes.into() });
+            return Err(WireError::invalid("length of a repeated first key", key_bytes));
         }
         let data = if data_bytes == 0 { Bytes::new() } else { r.take(data_bytes as usize)? };
         Ok(Item { kind, ttl_kind, key, data, number })
@@ -384,7 +384,7 @@ impl Item {
             (3, 0, 0, 0) => Check::Absent,
             (4, 0, 0, 0) => Check::Present,
             (5, 0, 0, owner) => Check::Turn(owner),
-            _ => return Err(WireError::InvalidValue { what: "condition", got: u64::from(self.kind) }),
+            _ => return Err(WireError::invalid("condition", self.kind)),
         };
         Ok(Condition { key: self.key, check })
     }
@@ -397,14 +397,14 @@ impl Item {
             (4, 8) => Action::Increment(Reader::new(self.data).u64()?.cast_signed()),
             (5, _) => Action::Append(self.data),
             (6, 0) => Action::Touch,
-            _ => return Err(WireError::InvalidValue { what: "step", got: u64::from(self.kind) }),
+            _ => return Err(WireError::invalid("step", self.kind)),
         };
         let ttl = match (self.ttl_kind, self.number) {
             (0, 0) => TtlChange::Keep,
             (1, 0) => TtlChange::Clear,
             (2, ms) => TtlChange::Set(ms),
             (3, ms) => TtlChange::SetIfNone(ms),
-            _ => return Err(WireError::InvalidValue { what: "TTL change", got: u64::from(self.ttl_kind) }),
+            _ => return Err(WireError::invalid("TTL change", self.ttl_kind)),
         };
         Ok(Step { key: self.key, action, ttl })
     }

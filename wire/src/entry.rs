@@ -3,7 +3,7 @@
 //! An entry has the same encoding on the network and in the WAL. The leader concatenates the bodies of client writes
 //! into an entry body, without re-encoding them.
 
-use crate::codec::{Put, Reader, WireError, check_zeros};
+use crate::codec::{Put, Reader, WireError, check_zeros, variant};
 use crate::command::{Command, Weight};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
@@ -12,10 +12,10 @@ use bytes::Bytes;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 use zerocopy::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, TryFromBytes, Unaligned};
 
 /// The type of an entry's body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, TryFromBytes)]
 #[repr(u8)]
 pub enum EntryKind {
     /// The no-op entry that a new leader appends first (Raft §8).
@@ -44,27 +44,6 @@ pub enum EntryKind {
     Transactions = 12,
     /// Deletes obsolete rows of a change log, or changes their expiry; see [`Sweep`](crate::msg::watch::Sweep).
     Sweep = 13,
-}
-
-impl EntryKind {
-    fn from_u8(v: u8) -> Result<EntryKind, WireError> {
-        match v {
-            1 => Ok(EntryKind::Empty),
-            2 => Ok(EntryKind::Operations),
-            3 => Ok(EntryKind::Configuration),
-            4 => Ok(EntryKind::AdvanceTime),
-            5 => Ok(EntryKind::Map),
-            6 => Ok(EntryKind::Watch),
-            7 => Ok(EntryKind::Objects),
-            8 => Ok(EntryKind::Split),
-            9 => Ok(EntryKind::Verify),
-            10 => Ok(EntryKind::Expire),
-            11 => Ok(EntryKind::Cut),
-            12 => Ok(EntryKind::Transactions),
-            13 => Ok(EntryKind::Sweep),
-            _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
-        }
-    }
 }
 
 /// The 48-byte header that precedes an entry's body.
@@ -147,16 +126,12 @@ impl Entry {
         let header = EntryHeader::read_from_bytes(&bytes)
             .map_err(|_| WireError::Truncated { wanted: ENTRY_HEADER_BYTES, left: bytes.len() })?;
         check_crc("entry header", header.header_crc.get(), crate::checksum(&bytes[..44]))?;
-        zero("entry header", u32::from(header.zero.iter().any(|&b| b != 0)))?;
-        let body_bytes = header.body_bytes.get() as usize;
-        if body_bytes > limits::ENTRY_BODY_BYTES_MAX {
-            return Err(WireError::LimitExceeded {
-                what: "entry body bytes",
-                got: body_bytes as u64,
-                limit: limits::ENTRY_BODY_BYTES_MAX as u64,
-            });
+        // A reserved field must be zero, so that a future use of the field is never silently ignored.
+        if header.zero.iter().any(|&b| b != 0) {
+            return Err(WireError::invalid("entry header", 1u8));
         }
-        check_zeros(&header.zero)?;
+        let body_bytes = header.body_bytes.get() as usize;
+        check_limit("entry body bytes", body_bytes, limits::ENTRY_BODY_BYTES_MAX)?;
         let body = r.take(body_bytes)?;
         check_crc("entry body", header.body_crc.get(), crate::checksum(&body))?;
         Ok(Entry {
@@ -165,7 +140,7 @@ impl Entry {
             term: header.term.get(),
             index: header.index.get(),
             log_time_ms: header.log_time_ms.get(),
-            kind: EntryKind::from_u8(header.kind)?,
+            kind: variant(header.kind, "entry kind")?,
             body,
             body_crc: header.body_crc.get(),
         })
@@ -177,7 +152,7 @@ pub(crate) fn check_crc(what: &'static str, expected: u32, got: u32) -> Result<(
 }
 
 /// The type of a write operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, TryFromBytes)]
 #[repr(u8)]
 pub enum OpKind {
     /// Sets the key's value.
@@ -454,16 +429,9 @@ fn layout<'b, T: FromBytes + KnownLayout + Immutable + Unaligned>(bytes: &mut &'
 
 fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireError> {
     let header: &OperationHeader = layout(bytes)?;
-    let kind = match header.kind {
-        1 => OpKind::Put,
-        2 => OpKind::Delete,
-        3 => OpKind::Command,
-        4 => OpKind::Locked,
-        5 => OpKind::OverLimit,
-        got => return Err(WireError::InvalidValue { what: "operation kind", got: u64::from(got) }),
-    };
+    let kind: OpKind = variant(header.kind, "operation kind")?;
     if header.flags != 0 {
-        return Err(WireError::InvalidValue { what: "operation flags", got: u64::from(header.flags) });
+        return Err(WireError::invalid("operation flags", header.flags));
     }
     check_zeros(header.zero.as_bytes())?;
     let key_bytes = usize::from(header.key_bytes.get());
@@ -486,11 +454,6 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
         key: take(bytes, key_bytes)?,
         value: take(bytes, value_bytes)?,
     })
-}
-
-/// Fails unless a reserved field is zero, so that a future use of the field is never silently ignored.
-fn zero(what: &'static str, got: u32) -> Result<(), WireError> {
-    if got == 0 { Ok(()) } else { Err(WireError::InvalidValue { what, got: u64::from(got) }) }
 }
 
 pub(crate) fn check_limit(what: &'static str, got: usize, limit: usize) -> Result<(), WireError> {

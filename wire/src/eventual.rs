@@ -21,42 +21,32 @@ pub mod request;
 pub mod status;
 mod varint;
 
-use crate::codec::{Reader, WireError};
+use crate::codec::{Reader, WireError, variant};
 use crate::ring::topology::{ReplicaRole, ShardInfo};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The data type of an eventual keyspace, which decides what becomes of concurrent writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, zerocopy::TryFromBytes)]
 #[serde(rename_all = "snake_case")]
+#[repr(u8)]
 pub enum Resolve {
     /// All concurrent values are kept, and a read returns them.
-    Siblings,
+    Siblings = 1,
     /// Last writer wins: the write with the highest timestamp is the value.
-    Lww,
+    Lww = 2,
     /// A set of byte strings, in which an addition wins over a concurrent removal.
-    Set,
+    Set = 3,
     /// A signed 64-bit counter, to which all increments contribute.
-    Counter,
+    Counter = 4,
 }
 
 impl Resolve {
     /// All types.
     pub const ALL: [Resolve; 4] = [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter];
 
-    pub(crate) fn code(self) -> u8 {
-        match self {
-            Resolve::Siblings => 1,
-            Resolve::Lww => 2,
-            Resolve::Set => 3,
-            Resolve::Counter => 4,
-        }
-    }
-
     pub(crate) fn decode(r: &mut Reader) -> Result<Resolve, WireError> {
-        let got = r.u8()?;
-        let found = Resolve::ALL.into_iter().find(|&resolve| resolve.code() == got);
-        found.ok_or(WireError::InvalidValue { what: "data type", got: got.into() })
+        variant(r.u8()?, "data type")
     }
 }
 
@@ -116,8 +106,5 @@ impl EventualPool {
 
 /// Reads a byte that must be 0 or 1.
 fn decode_flag(r: &mut Reader, what: &'static str) -> Result<bool, WireError> {
-    match r.u8()? {
-        got @ 2.. => Err(WireError::InvalidValue { what, got: got.into() }),
-        flag => Ok(flag == 1),
-    }
+    variant(r.u8()?, what)
 }

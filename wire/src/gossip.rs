@@ -5,6 +5,7 @@ mod record;
 pub use record::{Details, Record, StoreSet};
 
 use crate::codec::{Put, Reader, WireError};
+use crate::entry::{check_crc, check_limit};
 use crate::ids::{ClusterId, NodeId};
 use crate::limits::DATAGRAM_BYTES_MAX;
 use bytes::Bytes;
@@ -139,16 +140,16 @@ impl Datagram {
             2 => Kind::Ping,
             3 => Kind::Push(Digest { first: NodeId(reader.u32()?), last: NodeId(reader.u32()?), hash: reader.u64()? }),
             4 => Kind::Sync,
-            _ => return Err(invalid("gossip datagram kind", kind)),
+            _ => return Err(WireError::invalid("gossip datagram kind", kind)),
         };
         if let Kind::Push(digest) = kind
             && digest.last < digest.first
         {
-            return Err(invalid("end of the digest range", digest.last.0));
+            return Err(WireError::invalid("end of the digest range", digest.last.0));
         }
         let sender = Record::decode(&mut reader)?;
         if sender.boot == 0 || sender.suspect {
-            return Err(invalid("own record of node", sender.node.0));
+            return Err(WireError::invalid("own record of node", sender.node.0));
         }
         let mut records = Vec::new();
         while reader.remaining() > 0 {
@@ -160,11 +161,7 @@ impl Datagram {
 
 /// Checks the size, the magic number and the CRC of a datagram, and returns the bytes before the CRC.
 fn checked_body(bytes: &[u8]) -> Result<&[u8], WireError> {
-    if bytes.len() > DATAGRAM_BYTES_MAX {
-        let got = bytes.len() as u64;
-        let limit = DATAGRAM_BYTES_MAX as u64;
-        return Err(WireError::LimitExceeded { what: "gossip datagram size", got, limit });
-    }
+    check_limit("gossip datagram size", bytes.len(), DATAGRAM_BYTES_MAX)?;
     let Some((body, crc)) = bytes.split_last_chunk().filter(|(body, _)| body.len() >= HEADER_BYTES) else {
         return Err(WireError::Truncated { wanted: HEADER_BYTES + CRC_BYTES, left: bytes.len() });
     };
@@ -172,16 +169,8 @@ fn checked_body(bytes: &[u8]) -> Result<&[u8], WireError> {
     if magic != MAGIC {
         return Err(WireError::BadMagic { got: magic });
     }
-    let expected = u32::from_le_bytes(*crc);
-    let got = crate::checksum(body);
-    if expected != got {
-        return Err(WireError::ChecksumMismatch { what: "gossip datagram", expected, got });
-    }
+    check_crc("gossip datagram", u32::from_le_bytes(*crc), crate::checksum(body))?;
     Ok(body)
-}
-
-fn invalid(what: &'static str, got: impl Into<u64>) -> WireError {
-    WireError::InvalidValue { what, got: got.into() }
 }
 
 /// Returns the key that sorts nodes into monitoring order. Hashing separates nodes with consecutive IDs, which often

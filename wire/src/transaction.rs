@@ -268,7 +268,7 @@ pub fn encode_outcome(outcome: &WriteResult, out: &mut Vec<u8>) {
 pub fn decode_outcome(r: &mut Reader) -> Result<WriteResult, WireError> {
     let code = r.u8()?;
     let Some(status @ (Status::Ok | Status::Aborted | Status::ResultEvicted)) = Status::from_u8(code) else {
-        return Err(WireError::InvalidValue { what: "outcome of a transaction", got: code.into() });
+        return Err(WireError::invalid("outcome of a transaction", code));
     };
     Ok(WriteResult { status, version: r.u64()?, output: decode_bytes(r)? })
 }
@@ -315,7 +315,7 @@ fn decode_flag(r: &mut Reader) -> Result<bool, WireError> {
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceId, WireError> {
     match KeyspaceId(r.u32()?) {
         id if id.0 > 0 && id < KeyspaceId::CHANGE_LOGS => Ok(id),
-        id => Err(WireError::InvalidValue { what: "keyspace", got: id.0.into() }),
+        id => Err(WireError::invalid("keyspace", id.0)),
     }
 }
 

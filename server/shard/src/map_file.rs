@@ -99,7 +99,7 @@ fn decode(record: Bytes) -> Result<StoredMap, WireError> {
         (2, 0) => DirectoryState::InUse,
         (3, token) => DirectoryState::Unknown(token),
         (4, token) => DirectoryState::Outdated(token),
-        (got, _) => return Err(WireError::InvalidValue { what: "directory state", got: got.into() }),
+        (got, _) => return Err(WireError::invalid("directory state", got)),
     };
     Ok(StoredMap { map: Arc::new(ClusterMap::decode(r.into_remaining())?), directory })
 }

@@ -19,8 +19,8 @@ mod worker;
 pub(crate) use executor::LocalExecutor;
 pub(crate) use scheduler::{OpenedEngine, Scheduler};
 
+use futures_channel::oneshot;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::disk::blocking_thread::{OneshotReceiver, OneshotSender, oneshot};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
@@ -47,7 +47,7 @@ const PREFAULT_AHEAD_BYTES: RangeInclusive<u64> = 512 << 10..=16 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends a job's result to the waiting caller.
-pub(crate) type Reply = OneshotSender<Result<(), StorageError>>;
+pub(crate) type Reply = oneshot::Sender<Result<(), StorageError>>;
 
 /// A request to the background thread. Requests with a reply start after all earlier flushes have finished.
 pub(crate) enum Job {
@@ -86,17 +86,17 @@ impl JobSender {
         self.thread.unpark();
     }
 
-    /// Sends a job that has a reply. Pass the received value to [`job_result`].
-    pub fn request(&self, job: impl FnOnce(Reply) -> Job) -> OneshotReceiver<Result<(), StorageError>> {
-        let (reply, response) = oneshot();
+    /// Sends a job that has a reply. Pass the receiver to [`job_result`].
+    pub fn request(&self, job: impl FnOnce(Reply) -> Job) -> oneshot::Receiver<Result<(), StorageError>> {
+        let (reply, response) = oneshot::channel();
         self.send(job(reply));
         response
     }
 }
 
-/// Converts a job's reply into a result. A missing reply means that the background thread has exited.
-pub(crate) fn job_result(response: Option<Result<(), StorageError>>) -> Result<(), Error> {
-    Ok(response.ok_or(Error::BackgroundFailed { cause: THREAD_EXITED })??)
+/// Blocks until a job's reply arrives. A missing reply means that the background thread has exited.
+pub(crate) fn job_result(response: oneshot::Receiver<Result<(), StorageError>>) -> Result<(), Error> {
+    Ok(pollster::block_on(response).map_err(|_| Error::BackgroundFailed { cause: THREAD_EXITED })??)
 }
 
 /// A background thread that has opened the engine and waits to receive the shared [`Core`].

@@ -391,7 +391,7 @@ impl Db {
     /// Flushes the active memtable, and waits for the reply to `job`, which starts after that flush.
     fn run_after_flush(&self, job: impl FnOnce(Reply) -> Job) -> Result<(), Error> {
         self.rotate_memtable()?;
-        job_result(self.core().job_sender.request(job).wait())
+        job_result(self.core().job_sender.request(job))
     }
 
     /// Queues the active memtable for flushing, unless it is empty.
@@ -404,9 +404,7 @@ impl Db {
         };
         match rotate() {
             // The error is that of the last flush. The caller may have removed its cause since then.
-            Err(Error::Storage(_)) => {
-                job_result(core.job_sender.request(Job::WaitForFlush).wait()).and_then(|()| rotate())
-            }
+            Err(Error::Storage(_)) => job_result(core.job_sender.request(Job::WaitForFlush)).and_then(|()| rotate()),
             rotated => rotated,
         }
     }

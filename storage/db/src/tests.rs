@@ -47,6 +47,8 @@ pub(crate) fn stall(db: &Db) -> Sender<()> {
     let mut response = db.core().job_sender.request(Job::WaitForFlush);
     // If the reply arrived before the waker was registered, nothing is stalled, so try again.
     if Pin::new(&mut response).poll(&mut Context::from_waker(&waker)).is_ready() {
+        // A reply that races with the poll may still have woken the waker.
+        drop(resume);
         return stall(db);
     }
     drop(waker);

@@ -157,6 +157,19 @@ pub struct Compaction {
 }
 
 impl Compaction {
+    /// Returns the compaction that rewrites `tables` as one table in `level`.
+    fn merge(tables: &[&TableMeta<'_>], level: u8) -> Compaction {
+        Compaction {
+            inputs: tables.iter().map(|t| t.number).collect(),
+            level,
+            run: 0,
+            bottommost: level == LAST_LEVEL,
+            trivial_move: false,
+            table_bytes: u64::MAX,
+            input_bytes: total_bytes(tables),
+        }
+    }
+
     /// Returns the disk space that the output may take. Dead data counts too, because its size is only an estimate.
     pub(crate) fn output_bytes_max(&self) -> u64 {
         if self.trivial_move { 0 } else { self.input_bytes }
@@ -265,15 +278,7 @@ fn join_tables(last: &[&TableMeta<'_>], logs: &LargeLogs, options: &CompactionOp
         }
     }
     let joined = last.get(best).filter(|joined| joined.len() > 1)?;
-    Some(Compaction {
-        inputs: joined.iter().map(|t| t.number).collect(),
-        level: LAST_LEVEL,
-        run: 0,
-        bottommost: true,
-        trivial_move: false,
-        table_bytes: u64::MAX,
-        input_bytes: total_bytes(joined),
-    })
+    Some(Compaction::merge(joined, LAST_LEVEL))
 }
 
 /// Picks a rewrite of one table within its level.
@@ -282,15 +287,7 @@ fn join_tables(last: &[&TableMeta<'_>], logs: &LargeLogs, options: &CompactionOp
 /// because no other compaction may touch it for a long time.
 fn pick_rewrite(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<(u64, Compaction)> {
     let score = if table.degraded { Some(100) } else { dead_data::rewrite_score(table, options) };
-    let compaction = || Compaction {
-        inputs: BTreeSet::from([table.number]),
-        level: table.level,
-        run: table.run,
-        bottommost: table.level == LAST_LEVEL,
-        trivial_move: false,
-        table_bytes: u64::MAX,
-        input_bytes: table.bytes,
-    };
+    let compaction = || Compaction { run: table.run, ..Compaction::merge(&[table], table.level) };
     score.filter(|_| table.readable).map(|score| (score, compaction()))
 }
 
@@ -422,15 +419,8 @@ fn pick_level0(
     let bottommost = !tables.iter().any(|t| t.level > base && t.smallest <= largest && smallest <= t.largest);
     // A table whose tombstones can be dropped is rewritten, because a move would keep them.
     let trivial_move = all.len() == 1 && (all[0].tombstones == 0 || !bottommost);
-    let compaction = Compaction {
-        inputs: all.iter().map(|t| t.number).collect(),
-        level: base,
-        run: 0,
-        bottommost,
-        trivial_move,
-        table_bytes: output_table_bytes(tables, base, bytes_above.max(bytes_below), options),
-        input_bytes: bytes_above + bytes_below,
-    };
+    let table_bytes = output_table_bytes(tables, base, bytes_above.max(bytes_below), options);
+    let compaction = Compaction { bottommost, trivial_move, table_bytes, ..Compaction::merge(&all, base) };
     Some((score.max(1), compaction))
 }
 
@@ -469,15 +459,7 @@ fn pick_intra_level0(
 
 /// Returns the compaction that merges level-0 `tables` into one, in the oldest of their runs.
 fn merge_level0(tables: &[&TableMeta<'_>]) -> Compaction {
-    Compaction {
-        inputs: tables.iter().map(|t| t.number).collect(),
-        level: 0,
-        run: tables.iter().map(|t| t.run).min().unwrap_or_default(),
-        bottommost: false,
-        trivial_move: false,
-        table_bytes: u64::MAX,
-        input_bytes: total_bytes(tables),
-    }
+    Compaction { run: tables.iter().map(|t| t.run).min().unwrap_or_default(), ..Compaction::merge(tables, 0) }
 }
 
 /// Returns the score of an oversized level, and the compaction that rewrites the fewest next-level bytes per input

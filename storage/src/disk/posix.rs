@@ -3,16 +3,16 @@
 //! It is the fallback for systems without io_uring. Consecutive queued durable writes to one file share a single
 //! `fdatasync` (group commit).
 
-use crate::disk::blocking_thread::{BlockingThread, OneshotSender, oneshot};
 use crate::disk::file_cache::{FileHandle, extra_descriptors};
 use crate::disk::files::{OpenFile, Root};
 use crate::disk::mapped::Section;
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
+use futures_channel::oneshot;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// Maximum number of durable writes that share one `fdatasync`.
 const WRITES_PER_SYNC_MAX: usize = 16;
@@ -21,7 +21,8 @@ const WRITES_PER_SYNC_MAX: usize = 16;
 #[derive(Clone)]
 pub struct PosixDisk {
     root: Arc<Root>,
-    thread: BlockingThread<Job>,
+    /// The queue of the helper thread, which exits after the last clone is dropped and the last job has run.
+    jobs: Sender<Job>,
 }
 
 type WriteResult = (Result<(), DiskError>, DiskBuf);
@@ -35,7 +36,7 @@ struct DurableWrite {
     file: Arc<OpenFile>,
     offset: u64,
     buf: DiskBuf,
-    reply_to: OneshotSender<WriteResult>,
+    reply_to: oneshot::Sender<WriteResult>,
 }
 
 impl PosixDisk {
@@ -47,9 +48,15 @@ impl PosixDisk {
     /// Creates a disk on an already opened root and starts the helper thread.
     pub fn with_root(root: Root) -> Result<PosixDisk, DiskError> {
         let display_path = root.path().display().to_string();
-        let thread = BlockingThread::start("disk", run_jobs)
-            .map_err(|e| DiskError::io(&display_path, "start disk thread", e))?;
-        Ok(PosixDisk { root: Arc::new(root), thread })
+        let (jobs, queue) = channel();
+        let thread = std::thread::Builder::new().name("disk".to_owned());
+        thread.spawn(move || run_jobs(queue)).map_err(|e| DiskError::io(&display_path, "start disk thread", e))?;
+        Ok(PosixDisk { root: Arc::new(root), jobs })
+    }
+
+    /// Queues a job. If the thread has died, the job is dropped, along with the sender of its reply.
+    fn push(&self, job: Job) {
+        let _ = self.jobs.send(job);
     }
 
     async fn run<T: Send + 'static>(
@@ -57,10 +64,10 @@ impl PosixDisk {
         path: &str,
         job: impl FnOnce(&Root) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
-        let (done, reply) = oneshot();
+        let (done, reply) = oneshot::channel();
         let root = self.root.clone();
-        self.thread.push(Job::Run(Box::new(move || done.send(job(&root)))));
-        reply.await.unwrap_or_else(|| Err(thread_died(path)))
+        self.push(Job::Run(Box::new(move || drop(done.send(job(&root))))));
+        reply.await.unwrap_or_else(|_| Err(thread_died(path)))
     }
 }
 
@@ -99,7 +106,7 @@ fn write_and_sync(group: Vec<DurableWrite>) {
     // Sync even if some writes failed, because each of the others needs its own result.
     let synced = if written.iter().any(Result::is_ok) { file.sync_data() } else { Ok(()) };
     for (write, written) in group.into_iter().zip(written) {
-        write.reply_to.send((written.and(synced.clone()), write.buf));
+        let _ = write.reply_to.send((written.and(synced.clone()), write.buf));
     }
 }
 
@@ -117,25 +124,25 @@ impl Disk for PosixDisk {
 
     async fn read_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         check_aligned(file, offset);
-        let (done, reply) = oneshot();
+        let (done, reply) = oneshot::channel();
         let from = file.clone();
         let mut buf = buf;
-        self.thread.push(Job::Run(Box::new(move || {
+        self.push(Job::Run(Box::new(move || {
             let got = from.file().and_then(|from| from.read_at(offset, &mut buf));
-            done.send((got, buf));
+            let _ = done.send((got, buf));
         })));
-        reply.await.unwrap_or_else(|| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
+        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 
     async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
         check_aligned(file, offset);
-        let (done, reply) = oneshot();
+        let (done, reply) = oneshot::channel();
         let to = file.clone();
-        self.thread.push(Job::Run(Box::new(move || {
+        self.push(Job::Run(Box::new(move || {
             let written = to.file().and_then(|to| to.write_at(offset, &buf));
-            done.send((written, buf));
+            let _ = done.send((written, buf));
         })));
-        reply.await.unwrap_or_else(|| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
+        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 
     async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
@@ -144,9 +151,9 @@ impl Disk for PosixDisk {
             Ok(open) => open,
             Err(error) => return (Err(error), buf),
         };
-        let (reply_to, reply) = oneshot();
-        self.thread.push(Job::WriteDurable(DurableWrite { file: open, offset, buf, reply_to }));
-        reply.await.unwrap_or_else(|| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
+        let (reply_to, reply) = oneshot::channel();
+        self.push(Job::WriteDurable(DurableWrite { file: open, offset, buf, reply_to }));
+        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 
     async fn sync(&self, file: &FileHandle) -> Result<(), DiskError> {

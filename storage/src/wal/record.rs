@@ -2,7 +2,7 @@
 
 use super::{HardState, ReplicaState, ShardState};
 use bytes::{Bytes, BytesMut};
-use ringkv_wire::codec::{Put, Reader, WireError};
+use ringkv_wire::codec::{Put, Reader, WireError, variant};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Generation, MemberId, ReplicaId, ShardId, StoreId};
 use zerocopy::little_endian::{U16, U32, U64};
@@ -169,7 +169,7 @@ fn decode_hard_state(l: TermAndVoteLayout) -> Result<HardState, WireError> {
     let vote = match l.voted {
         0 => None,
         1 => Some(MemberId { store, replica: ReplicaId(l.vote_replica.get()) }),
-        got => return Err(WireError::InvalidValue { what: "voted", got: u64::from(got) }),
+        got => return Err(WireError::invalid("voted", got)),
     };
     Ok(HardState { term: l.term.get(), vote })
 }
@@ -268,7 +268,7 @@ impl DiskRecord {
                 DiskRecord::Compacted { shard: ShardId(l.shard.get()), index: l.index.get(), term: l.term.get() }
             }
             10 => DiskRecord::OldestSegment(r.u64()?),
-            got => return Err(WireError::InvalidValue { what: "record kind", got: u64::from(got) }),
+            got => return Err(WireError::invalid("record kind", got)),
         };
         r.finish()?;
         Ok(record)
@@ -298,13 +298,7 @@ fn encode_state(state: &ShardState, kept_index: u64, out: &mut Vec<u8>) {
 
 fn decode_state(r: &mut Reader) -> Result<DiskRecord, WireError> {
     let l: ShardStateLayout = r.layout()?;
-    let state = match l.state {
-        1 => ReplicaState::Voter,
-        2 => ReplicaState::Learner,
-        3 => ReplicaState::Removed,
-        4 => ReplicaState::Corrupt,
-        got => return Err(WireError::InvalidValue { what: "replica state", got: u64::from(got) }),
-    };
+    let state: ReplicaState = variant(l.state, "replica state")?;
     let config = Bytes::copy_from_slice(&r.take(l.config_bytes.get() as usize)?);
     let state = ShardState {
         shard: ShardId(l.shard.get()),
@@ -340,7 +334,7 @@ pub(crate) fn decode_parts(records: Bytes, count: u32) -> Result<Vec<RecordPart>
         out.push(match header.kind {
             KIND_ENTRY => RecordPart::Fragment { first, last, bytes },
             kind if first && last => RecordPart::Complete(DiskRecord::decode(kind, bytes)?),
-            kind => return Err(WireError::InvalidValue { what: "fragment kind", got: u64::from(kind) }),
+            kind => return Err(WireError::invalid("fragment kind", kind)),
         });
     }
     r.finish()?;

@@ -4,8 +4,8 @@ mod same_bytes;
 
 use crate::harness::{DIR, SHARD, flush_point, options};
 use bytes::Bytes;
+use pollster::block_on;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};

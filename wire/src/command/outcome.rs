@@ -70,7 +70,7 @@ pub fn decode_results(output: Bytes, steps: usize) -> Result<Vec<StepResult>, Wi
                 let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
                 StepResult::Value(Some(Value { value: r.take(bytes as usize)?, version, ttl }))
             }
-            got => return Err(WireError::InvalidValue { what: "step result", got: u64::from(got) }),
+            got => return Err(WireError::invalid("step result", got)),
         });
     }
     r.finish()?;

@@ -160,7 +160,7 @@ impl SoleValue {
     fn find(object: &[u8]) -> Option<SoleValue> {
         let rest = &mut &object[..];
         let Head { flags, resolve_code, actors, items } = Head::take(rest)?;
-        if resolve_code != Resolve::Lww.code() || items != 1 || flags & !(WITH_ATTEMPTS | WITH_EXPIRIES) != 0 {
+        if resolve_code != Resolve::Lww as u8 || items != 1 || flags & !(WITH_ATTEMPTS | WITH_EXPIRIES) != 0 {
             return None;
         }
         let actor_position = varint::take(rest)?;

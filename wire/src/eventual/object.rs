@@ -211,7 +211,7 @@ impl Object {
         if flags != 0 {
             out.put_u8(flags);
         }
-        out.put_u8(self.resolve.code());
+        out.put_u8(self.resolve as u8);
         self.clock.encode(out);
         varint::put_list(&self.items, out, |item, out| {
             debug_assert!(self.clock.covers(item.dot), "the clock of an object covers its items");

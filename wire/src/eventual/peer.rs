@@ -202,7 +202,7 @@ impl Body {
             12 => Body::Page { objects: get_objects(r)?, next: non_empty(r)?, read_bytes: r.u32()? },
             13 => Body::Offer,
             14 => Body::Pulled,
-            got => return Err(WireError::InvalidValue { what: "replication message", got: got.into() }),
+            got => return Err(WireError::invalid("replication message", got)),
         })
     }
 }
@@ -264,6 +264,6 @@ fn get_leaves(r: &mut Reader) -> Result<Vec<u16>, WireError> {
     let leaves = varint::get_list(r, ("leaves", MERKLE_LEAVES), Reader::u16)?;
     match leaves.last() {
         Some(&last) if usize::from(last) < MERKLE_LEAVES && leaves.is_sorted_by(|a, b| a < b) => Ok(leaves),
-        last => Err(WireError::InvalidValue { what: "list of leaves up to", got: last.copied().unwrap_or(0).into() }),
+        last => Err(WireError::invalid("list of leaves up to", last.copied().unwrap_or(0))),
     }
 }

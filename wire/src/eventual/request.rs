@@ -224,7 +224,7 @@ impl Update {
                 (value, ttl_ms @ 1..=TTL_MS_MAX) => Update::AssignWithTtl(value, ttl_ms),
                 (_, got) => return Err(WireError::InvalidValue { what: "TTL", got }),
             },
-            got => return Err(WireError::InvalidValue { what: "update", got: got.into() }),
+            got => return Err(WireError::invalid("update", got)),
         };
         check_limit("value bytes", update.value().map_or(0, Bytes::len), OBJECT_BYTES_MAX)?;
         Ok(update)
@@ -287,7 +287,7 @@ impl Request {
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
             3 | 5 | 6 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
             4 => Operations::Scan(Box::new(PageRequest::decode(&mut r)?)),
-            got => return Err(WireError::InvalidValue { what: "kind of request", got: got.into() }),
+            got => return Err(WireError::invalid("kind of request", got)),
         };
         let attempts = match &operations {
             Operations::Update(updates) if kind >= 5 => Some(Attempts::decode(&mut r, updates.len(), kind == 6)?),

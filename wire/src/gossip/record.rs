@@ -1,6 +1,5 @@
 //! The gossip record: what the cluster knows about one node (PROTOCOL.md §9).
 
-use super::invalid;
 use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::NodeId;
@@ -120,19 +119,19 @@ impl Record {
         let version = reader.u32()?;
         let state = reader.u8()?;
         if node == 0 {
-            return Err(invalid("node ID", node));
+            return Err(WireError::invalid("node ID", node));
         }
         if state > 1 {
-            return Err(invalid("node state", state));
+            return Err(WireError::invalid("node state", state));
         }
         let mut field = || reader.u8().and_then(|len| reader.take(len.into()));
         let address = field()?;
         let client_address = field()?;
         let bitmap = field()?;
         if bitmap.len() > BITMAP_BYTES_MAX || bitmap.last() == Some(&0) {
-            return Err(invalid("length of the failed-store bitmap", bitmap.len() as u64));
+            return Err(WireError::invalid("length of the failed-store bitmap", bitmap.len() as u64));
         }
-        let parse = |bytes: &[u8]| parse_canonical(bytes).ok_or(invalid("address of node", node));
+        let parse = |bytes: &[u8]| parse_canonical(bytes).ok_or(WireError::invalid("address of node", node));
         let details = Details {
             address: parse(&address)?,
             client_address: if client_address.is_empty() { None } else { Some(parse(&client_address)?) },

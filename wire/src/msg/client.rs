@@ -523,7 +523,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
         2 => ReadStatus::Retry,
         3 => ReadStatus::Unreadable,
         5 => ReadStatus::Locked,
-        got => return Err(WireError::InvalidValue { what: "read status", got: u64::from(got) }),
+        got => return Err(WireError::invalid("read status", got)),
     };
     Ok((status, version, value_bytes))
 }

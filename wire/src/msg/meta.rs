@@ -170,7 +170,7 @@ impl MetaMessage {
         match r.u8()? {
             BINARY_MAP => Ok(MetaMessage::Map(Arc::new(ClusterMap::decode(r.into_remaining())?))),
             JSON => decode_json(&r.into_remaining()),
-            got => Err(WireError::InvalidValue { what: "meta message encoding", got: got.into() }),
+            got => Err(WireError::invalid("meta message encoding", got)),
         }
     }
 }

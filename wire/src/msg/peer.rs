@@ -180,7 +180,7 @@ impl PeerMessage {
         let from = ReplicaId(r.u64()?);
         let to = ReplicaId(r.u64()?);
         if flags > 1 {
-            return Err(WireError::InvalidValue { what: "peer flags", got: u64::from(flags) });
+            return Err(WireError::invalid("peer flags", flags));
         }
         let mut body = Reader::new(r.take(bytes)?);
         let message = PeerMessage {
@@ -195,7 +195,7 @@ impl PeerMessage {
         // The flag and the round must be zero in message kinds that do not use them.
         let (_, flag, kept) = message.body.header_fields();
         if (flag, kept) != (flags == 1, round) {
-            return Err(WireError::InvalidValue { what: "flag or round for peer message kind", got: u64::from(kind) });
+            return Err(WireError::invalid("flag or round for peer message kind", kind));
         }
         Ok(message)
     }
@@ -277,7 +277,7 @@ impl PeerBody {
             9 => PeerBody::TimeoutNow,
             10 => PeerBody::ReadIndex { id: round },
             11 => PeerBody::ReadIndexReply { id: round, index: r.u64()?, log_time_ms: r.u64()? },
-            got => return Err(WireError::InvalidValue { what: "peer message kind", got: u64::from(got) }),
+            got => return Err(WireError::invalid("peer message kind", got)),
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A *pin* is one replica's state at one index. A read snapshot consists of pins of all shards.
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, variant};
 use crate::entry::check_limit;
 use crate::ids::{ShardId, StoreId};
 use crate::msg::scan::ScanRequest;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 /// The lease of a hold on a small cluster, ms.
 pub const HOLD_MS: u64 = 1_000;
-/// In the long run, holds pause a shard for at most the time divided by this.
+/// In the long run, holds pause a shard of a fast cluster for at most the time divided by this.
 pub const HOLD_SHARE_DIVISOR: u64 = 10;
 /// The lease of a pin that has not been renewed yet, ms.
 pub const FIRST_LEASE_MS: u32 = 10_000;
@@ -120,14 +120,14 @@ impl PinRequest {
                 check_limit("lease of a pin", lease_ms as usize, LEASE_MS_MAX as usize)?;
                 PinStep::Renew { lease_ms }
             }
-            got => return Err(WireError::InvalidValue { what: "pin step", got: got.into() }),
+            got => return Err(WireError::invalid("pin step", got)),
         };
         reader.finish().map(|()| PinRequest { id, step })
     }
 }
 
 /// The reason for which a step has failed. The client starts again with a new [`PinId`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum Refusal {
     /// The shard has a hold, or has had one too recently.
@@ -199,13 +199,7 @@ impl PinReply {
                 let store = StoreId::new(reader.u32()?, reader.u16()?);
                 PinReply::Pinned { store, index: reader.u64()?, log_time_ms: reader.u64()?, wall_ms: reader.u64()? }
             }
-            2 => PinReply::Refused(Refusal::HeldRecently),
-            3 => PinReply::Refused(Refusal::TooMany),
-            4 => PinReply::Refused(Refusal::NoMemory),
-            5 => PinReply::Refused(Refusal::NoSpace),
-            6 => PinReply::Refused(Refusal::Interrupted),
-            7 => PinReply::Refused(Refusal::Locked),
-            got => return Err(WireError::InvalidValue { what: "pin reply", got: got.into() }),
+            code => PinReply::Refused(variant(code, "pin reply")?),
         };
         reader.finish().map(|()| reply)
     }

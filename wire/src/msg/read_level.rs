@@ -59,8 +59,8 @@ impl ReadLevel {
             (2, 0) => Ok(ReadLevel::ReadIndex),
             (3, 1..) => Ok(ReadLevel::Bounded(Duration::from_millis(bound_ms.into()))),
             (4, 0) => Ok(ReadLevel::Any),
-            (1..=4, _) => Err(WireError::InvalidValue { what: "staleness bound", got: bound_ms.into() }),
-            _ => Err(WireError::InvalidValue { what: "read level", got: code.into() }),
+            (1..=4, _) => Err(WireError::invalid("staleness bound", bound_ms)),
+            _ => Err(WireError::invalid("read level", code)),
         }
     }
 
@@ -166,7 +166,7 @@ impl ReadBasis {
             1 => Ok((ReadBasis::Lease, time)),
             2 => Ok((ReadBasis::ReadIndex, time)),
             3 => Ok((ReadBasis::Proof { staleness_us: time }, 0)),
-            _ => Err(WireError::InvalidValue { what: "read basis", got: code.into() }),
+            _ => Err(WireError::invalid("read basis", code)),
         }
     }
 }

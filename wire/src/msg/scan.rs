@@ -72,7 +72,7 @@ impl ScanRequest {
             return Err(WireError::InvalidValue { what: "number of rows", got: 0 });
         }
         if flags & !(KEYS_ONLY | OVERSIZED_START | REVERSE) != 0 {
-            return Err(WireError::InvalidValue { what: "scan flags", got: flags.into() });
+            return Err(WireError::invalid("scan flags", flags));
         }
         let keys_only = flags & KEYS_ONLY != 0;
         let oversized_start = flags & OVERSIZED_START != 0;
@@ -168,7 +168,7 @@ impl ScanReply {
         let key = Bytes::copy_from_slice(&reader.take(key_bytes.into())?);
         reader.finish()?;
         if key.is_empty() && row_bytes != 0 {
-            return Err(WireError::InvalidValue { what: "size of an absent next row", got: row_bytes.into() });
+            return Err(WireError::invalid("size of an absent next row", row_bytes));
         }
         Ok(ScanReply { rows, next: (!key.is_empty()).then_some(ScanNext { key, row_bytes }) })
     }

@@ -166,7 +166,7 @@ impl SnapshotMessage {
             4 => SnapshotBody::Unavailable,
             5 => SnapshotBody::Installed { index: r.u64()? },
             6 => SnapshotBody::RepairRequest { index: r.u64()? },
-            got => return Err(WireError::InvalidValue { what: "snapshot message kind", got: u64::from(got) }),
+            got => return Err(WireError::invalid("snapshot message kind", got)),
         };
         r.finish()?;
         Ok(message(body))
@@ -184,9 +184,6 @@ fn decode_offer(r: &mut Reader) -> Result<SnapshotBody, WireError> {
     let config = Configuration::decode(r.take(config_bytes)?)?;
     let count = r.count("tables", 24)?;
     check_limit("tables", count, TABLES_MAX)?;
-    let mut tables = Vec::with_capacity(count);
-    for _ in 0..count {
-        tables.push(OfferedTable { id: r.layout()?, bytes: r.u64()? });
-    }
+    let tables = r.items(count, |r| Ok(OfferedTable { id: r.layout()?, bytes: r.u64()? }))?;
     Ok(SnapshotBody::Offer { term, index, index_term, log_time_ms, config_index, dropped, config, tables })
 }

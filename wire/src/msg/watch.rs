@@ -159,12 +159,11 @@ impl DueTimers {
         let keyspace = KeyspaceId(r.u32()?);
         let count = r.count("timers", 10)?;
         check_limit("timers", count, OPERATIONS_MAX)?;
-        let timers = (0..count).map(|_| {
+        let timers = r.items(count, |r| {
             let expiry_ms = r.u64()?;
             let key_bytes = r.u16()?;
             Ok(Timer { expiry_ms, key: r.take(key_bytes.into())? })
-        });
-        let timers = timers.collect::<Result<_, WireError>>()?;
+        })?;
         r.finish().map(|()| DueTimers { keyspace, timers })
     }
 }
@@ -269,7 +268,7 @@ impl PollReply {
             2 => PollReply::Disabled,
             3 => PollReply::Compacted,
             4 => PollReply::UnknownPosition,
-            got => return Err(WireError::InvalidValue { what: "kind of a poll reply", got: got.into() }),
+            got => return Err(WireError::invalid("kind of a poll reply", got)),
         };
         r.finish().map(|()| reply)
     }

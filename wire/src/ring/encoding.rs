@@ -156,10 +156,10 @@ impl ClusterMap {
         ensure(self.pools.is_sorted_by(|a, b| a.id < b.id), "order of pools", 0)?;
         ensure(self.shards.is_sorted_by(|a, b| a.id < b.id), "order of shards", 0)?;
         for keyspace in &self.keyspaces {
-            let known = self.pools.binary_search_by_key(&keyspace.pool, |p| p.id).is_ok();
-            ensure(known && keyspace.pool != META_POOL, "pool of a keyspace", u64::from(keyspace.pool))?;
+            let pool = self.pool(keyspace.pool);
+            ensure(pool.is_some() && keyspace.pool != META_POOL, "pool of a keyspace", u64::from(keyspace.pool))?;
             ensure(keyspace.id < self.next_keyspace, "keyspace ID", keyspace.id.0.into())?;
-            let in_eventual_pool = self.pool(keyspace.pool).is_some_and(|pool| pool.eventual.is_some());
+            let in_eventual_pool = pool.is_some_and(|pool| pool.eventual.is_some());
             let is_plain = keyspace.routing == Routing::Whole && keyspace.watch.is_none();
             let fits = if keyspace.eventual.is_some() { in_eventual_pool && is_plain } else { !in_eventual_pool };
             ensure(fits, "mode of keyspace", keyspace.id.0.into())?;
@@ -248,7 +248,7 @@ fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
     put_text(&keyspace.name, out);
     keyspace.watch.iter().for_each(|setting| setting.encode(out));
     if let Some(EventualSetting { resolve, read_quorum, write_quorum }) = keyspace.eventual {
-        out.put(&[resolve.code(), read_quorum.unwrap_or(0), write_quorum.unwrap_or(0)]);
+        out.put(&[resolve as u8, read_quorum.unwrap_or(0), write_quorum.unwrap_or(0)]);
     }
 }
 
@@ -363,5 +363,5 @@ fn decode_address(r: &mut Reader) -> Result<Option<Address>, WireError> {
 pub(crate) fn decode_text(r: &mut Reader, what: &'static str) -> Result<String, WireError> {
     let length = r.u8()?;
     let bytes = r.take(length.into())?;
-    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::InvalidValue { what, got: length.into() })
+    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::invalid(what, length))
 }

@@ -42,7 +42,7 @@ impl Routing {
             [1, 0] => Ok(Routing::Whole),
             [2, delimiter] => Ok(Routing::Prefix(delimiter)),
             [3, 0] => Ok(Routing::HashTag),
-            [code, _] => Err(WireError::InvalidValue { what: "routing", got: code.into() }),
+            [code, _] => Err(WireError::invalid("routing", code)),
         }
     }
 

@@ -450,14 +450,4 @@ impl ClusterMap {
     pub fn shards_on(&self, store: StoreId) -> impl Iterator<Item = &ShardInfo> {
         self.shards.on_store(store).filter(move |s| self.replica_on(s, store).is_some())
     }
-
-    /// Returns the number of replicas that a change to the map `newer` must copy between nodes: those on a node that
-    /// has no replica of the same shard in this map.
-    pub fn moved_replicas(&self, newer: &ClusterMap) -> usize {
-        let moved = |shard: &ShardInfo| {
-            let before = self.shard(shard.id).map_or(&[][..], |s| &s.replicas);
-            shard.replicas.iter().filter(|r| before.iter().all(|b| b.store.node != r.store.node)).count()
-        };
-        newer.shards.iter().map(moved).sum()
-    }
 }

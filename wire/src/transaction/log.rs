@@ -257,7 +257,7 @@ impl Record {
         let growth = r.u8()?;
         let records = decode_list(&mut r, limits::OPERATIONS_MAX, Record::decode)?;
         if records.is_empty() || growth != Growth::of_records(&records) as u8 {
-            return Err(WireError::InvalidValue { what: "growth of an entry", got: growth.into() });
+            return Err(WireError::invalid("growth of an entry", growth));
         }
         let value_reads = records.iter().filter_map(Record::part).map(|part| part.weight().value_reads).sum();
         check_limit("value reads", value_reads, limits::VALUE_READS_MAX)?;
@@ -305,7 +305,7 @@ impl Record {
             }
             4 => RecordKind::Resolve { commit_index: r.u64()? },
             5 => RecordKind::Forget,
-            got => return Err(WireError::InvalidValue { what: "transaction record", got: got.into() }),
+            got => return Err(WireError::invalid("transaction record", got)),
         };
         Ok(Record { id, kind })
     }

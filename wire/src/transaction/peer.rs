@@ -215,7 +215,7 @@ fn decode_body(r: &mut Reader, is_inner: bool) -> Result<Body, WireError> {
         4 => Body::Vote(Vote::Conflict),
         5 => {
             let code = r.u8()?;
-            let status = Status::from_u8(code).ok_or(WireError::InvalidValue { what: "status", got: code.into() })?;
+            let status = Status::from_u8(code).ok_or(WireError::invalid("status", code))?;
             Body::Vote(Vote::Refused(status))
         }
         6 => Body::CheckExpiry { expiry_ms: r.u64()? },
@@ -229,7 +229,7 @@ fn decode_body(r: &mut Reader, is_inner: bool) -> Result<Body, WireError> {
         14 if !is_inner => Body::Relay { to: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
         15 if !is_inner => Body::Relayed { from: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
         16 if !is_inner => Body::NoLink { to: decode_store(r)? },
-        got => return Err(WireError::InvalidValue { what: "transaction message", got: got.into() }),
+        got => return Err(WireError::invalid("transaction message", got)),
     })
 }
 

@@ -3,14 +3,14 @@
 //! A message that does not fit in one frame is split into chunks with the same message ID. [`Decoder`] reassembles
 //! them.
 
-use crate::codec::{Put, WireError, check_zeros};
+use crate::codec::{Put, WireError, check_zeros, variant};
 use crate::entry::{check_crc, check_limit};
 use crate::limits;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use zerocopy::little_endian::{U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, TryFromBytes, Unaligned};
 
 /// Size of a frame header, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 32;
@@ -30,7 +30,7 @@ const PREALLOCATED_BYTES_MAX: usize = 2 << 20;
 const PREALLOCATION_FACTOR: usize = 256;
 
 /// The type of a message (PROTOCOL.md §6).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, TryFromBytes)]
 #[repr(u8)]
 pub enum Kind {
     /// A batch of write operations for one shard.
@@ -82,44 +82,18 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns every kind that a decoder accepts, in numeric order.
-    pub fn all() -> impl Iterator<Item = Kind> {
-        (0..=u8::MAX).filter_map(|code| Kind::from_u8(code).ok())
-    }
-
     /// Returns whether messages of this kind travel over the links between stores.
     pub fn is_between_stores(self) -> bool {
         use Kind::{Greeting, Heartbeat, Meta, Peer, Progress, Replication, Snapshot, Transaction};
         matches!(self, Peer | Snapshot | Progress | Meta | Replication | Heartbeat | Greeting | Transaction)
     }
 
-    fn from_u8(v: u8) -> Result<Kind, WireError> {
-        Ok(match v {
-            1 => Kind::Write,
-            2 => Kind::WriteReply,
-            3 => Kind::Read,
-            4 => Kind::ReadReply,
-            5 => Kind::Map,
-            6 => Kind::MapReply,
-            7 => Kind::Status,
-            8 => Kind::StatusReply,
-            9 => Kind::Refused,
-            10 => Kind::Admin,
-            11 => Kind::AdminReply,
-            12 => Kind::Progress,
-            13 => Kind::Query,
-            14 => Kind::QueryReply,
-            16 => Kind::Peer,
-            17 => Kind::Snapshot,
-            18 => Kind::Meta,
-            19 => Kind::Eventual,
-            20 => Kind::EventualReply,
-            21 => Kind::Replication,
-            22 => Kind::Heartbeat,
-            23 => Kind::Greeting,
-            24 => Kind::Transaction,
-            got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
-        })
+    /// Returns the kind with the number `code`.
+    ///
+    /// # Errors
+    /// Fails if this build does not know the number.
+    pub fn from_u8(code: u8) -> Result<Kind, WireError> {
+        variant(code, "message kind")
     }
 }
 
@@ -427,7 +401,7 @@ impl Decoder {
             check_crc("frame body", header.body_crc.get(), crate::checksum(&body))?;
             let kind = Kind::from_u8(header.kind)?;
             if header.body_bytes != header.message_bytes {
-                return Err(WireError::InvalidValue { what: "message bytes", got: header.message_bytes.get().into() });
+                return Err(WireError::invalid("message bytes", header.message_bytes.get()));
             }
             return Ok(Some(Message { kind, id: header.id.get(), body }));
         }
@@ -497,7 +471,7 @@ impl Decoder {
         let id = header.id.get();
         let body_bytes = header.body_bytes.get() as usize;
         let total_bytes = header.message_bytes.get() as usize;
-        let bad_flags = WireError::InvalidValue { what: "chunk flags", got: u64::from(header.flags) };
+        let bad_flags = WireError::invalid("chunk flags", header.flags);
         if header.flags > FLAG_MORE | FLAG_CONTINUED || body_bytes == 0 {
             return Err(bad_flags);
         }

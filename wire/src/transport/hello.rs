@@ -252,7 +252,7 @@ impl Hello {
             check_zeros(&layout.token)?;
         }
         if layout.flags != 0 {
-            return Err(WireError::InvalidValue { what: "hello flags", got: u64::from(layout.flags) });
+            return Err(WireError::invalid("hello flags", layout.flags));
         }
         Ok(Hello {
             versions,

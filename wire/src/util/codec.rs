@@ -79,7 +79,10 @@ impl WireError {
 }
 
 /// Returns the variant of a `repr(u8)` enum that has the discriminant `code`, or the `bool` for 0 or 1.
-pub(crate) fn variant<T: TryFromBytes>(code: u8, what: &'static str) -> Result<T, WireError> {
+///
+/// # Errors
+/// Fails with [`WireError::InvalidValue`] for the field `what` if there is none.
+pub fn variant<T: TryFromBytes>(code: u8, what: &'static str) -> Result<T, WireError> {
     T::try_read_from_bytes(&[code]).map_err(|_| WireError::invalid(what, code))
 }
 
@@ -206,7 +209,7 @@ pub(crate) fn expect_end(left: usize) -> Result<(), WireError> {
 pub(crate) fn check_zeros(bytes: &[u8]) -> Result<(), WireError> {
     match bytes.iter().find(|&&b| b != 0) {
         None => Ok(()),
-        Some(&got) => Err(WireError::InvalidValue { what: "reserved byte", got: u64::from(got) }),
+        Some(&got) => Err(WireError::invalid("reserved byte", got)),
     }
 }
 

@@ -39,7 +39,8 @@ fn decoders_read_the_golden_bytes() {
 
 #[test]
 fn codes_of_release_0_3_keep_their_meaning() {
-    let kinds: Vec<String> = Kind::all().map(|kind| format!("{}:{kind:?}", kind as u8)).collect();
+    let kinds: Vec<String> =
+        (0..=u8::MAX).flat_map(Kind::from_u8).map(|kind| format!("{}:{kind:?}", kind as u8)).collect();
     let frozen = "1:Write 2:WriteReply 3:Read 4:ReadReply 5:Map 6:MapReply 7:Status 8:StatusReply 9:Refused 10:Admin \
         11:AdminReply 12:Progress 13:Query 14:QueryReply 16:Peer 17:Snapshot 18:Meta 19:Eventual 20:EventualReply \
         21:Replication 22:Heartbeat 23:Greeting 24:Transaction";

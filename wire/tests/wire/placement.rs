@@ -123,6 +123,15 @@ proptest! {
     }
 }
 
+/// Counts the replicas of `newer` on a node that has no replica of the same shard in `older`.
+fn moved_replicas(older: &ClusterMap, newer: &ClusterMap) -> usize {
+    let moved = newer.shards.iter().map(|shard| {
+        let before = older.shard(shard.id).map_or(&[][..], |s| &s.replicas);
+        shard.replicas.iter().filter(|r| before.iter().all(|b| b.store.node != r.store.node)).count()
+    });
+    moved.sum()
+}
+
 /// When one of `n` nodes joins or leaves, between 1 and 2 times its fair share of the replicas moves.
 #[test]
 fn join_or_leave_moves_about_one_nodes_share() {
@@ -130,7 +139,7 @@ fn join_or_leave_moves_about_one_nodes_share() {
         let small = map_of(&uniform_members(1..=n - 1), 3, 10);
         let large = map_of(&uniform_members(1..=n), 3, 10);
         let share = 3 * 1024 / n as usize;
-        for (what, moved) in [("join", small.moved_replicas(&large)), ("leave", large.moved_replicas(&small))] {
+        for (what, moved) in [("join", moved_replicas(&small, &large)), ("leave", moved_replicas(&large, &small))] {
             println!("{what} of node {n}: {moved} replicas, share {share}");
             assert!(moved >= share, "{what} of node {n}: {moved} moved, expected at least {share}");
             assert!(moved <= share * 2, "{what} of node {n}: {moved} moved, more than twice the share of {share}");
@@ -144,7 +153,7 @@ fn removing_any_node_moves_about_its_share() {
     let before = map_of(&all, 3, 10);
     for removed in [1usize, 5, 9] {
         let rest: Vec<NodeInfo> = all.iter().filter(|m| m.id != NodeId(removed as u32)).cloned().collect();
-        let moved = before.moved_replicas(&map_of(&rest, 3, 10));
+        let moved = moved_replicas(&before, &map_of(&rest, 3, 10));
         let share = 3 * 1024 / 9;
         assert!((share..=share * 2).contains(&moved), "node {removed} left: {moved} moved, share {share}");
     }

@@ -305,7 +305,7 @@ impl PreparedPart {
             let position = Position(r.u32()?);
             let code = r.u8()?;
             if code > PUT || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-                return Err(WireError::InvalidValue { what: "locked key", got: code.into() });
+                return Err(WireError::invalid("locked key", code));
             }
             let write = match code {
                 DELETE => Some(PreparedWrite::Delete),

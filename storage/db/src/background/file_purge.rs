@@ -51,7 +51,7 @@ impl FilePurger {
     /// Polls the running purge, and sends its replies when it finishes.
     pub fn poll(&mut self, cx: &mut Context<'_>) {
         if let Some((_, replies)) = self.in_flight.take_if(|(work, _)| work.as_mut().poll(cx).is_ready()) {
-            replies.into_iter().for_each(|(reply, result)| reply.send(result));
+            replies.into_iter().for_each(|(reply, result)| drop(reply.send(result)));
         }
     }
 }

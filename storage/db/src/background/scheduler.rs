@@ -237,7 +237,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                     // Release the segments before replying, because the caller may close the database at once.
                     release_segments(&core.journal, self.flushed_seq);
                     self.publish_stats(core);
-                    reply.send(Ok(()));
+                    let _ = reply.send(Ok(()));
                 }
                 Some(Job::WaitForCompaction(reply)) => {
                     self.compaction_waiters.push(reply);
@@ -249,7 +249,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 }
                 Some(Job::Checkpoint(dir, reply)) => {
                     let result = run_to_completion(&self.executor, checkpoint::create(&self.tree, core, &dir));
-                    reply.send(result.and_then(|result| result));
+                    let _ = reply.send(result.and_then(|result| result));
                 }
                 Some(Job::DropTrees { .. } | Job::Stop) => unreachable!("`drain_mailbox` does not queue these jobs"),
                 None => break,
@@ -416,7 +416,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                         let waiting = full_compaction
                             .chain(self.compaction_waiters.drain(..))
                             .chain(self.compact_all_waiters.drain(..));
-                        waiting.for_each(|reply| reply.send(Err(error.clone())));
+                        waiting.for_each(|reply| drop(reply.send(Err(error.clone()))));
                     }
                     self.publish_stats(core);
                     waker.wake_by_ref();
@@ -455,11 +455,11 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 Job::WaitForFlush(reply)
                 | Job::WaitForCompaction(reply)
                 | Job::CompactAll(reply)
-                | Job::Checkpoint(_, reply) => reply.send(Err(error.clone())),
+                | Job::Checkpoint(_, reply) => drop(reply.send(Err(error.clone()))),
                 flush => self.queue.push_back(flush),
             }
         }
-        self.compaction_waiters.drain(..).for_each(|reply| reply.send(Err(error.clone())));
+        self.compaction_waiters.drain(..).for_each(|reply| drop(reply.send(Err(error.clone()))));
     }
 
     /// Installs a super version with the current tables and without the `flushed` memtable.

@@ -6,8 +6,8 @@
 use crate::background::executor::{LocalExecutor, PARK_TIMEOUT};
 use crate::background::scheduler::run_to_completion;
 use crate::state::THREAD_EXITED;
+use futures_channel::oneshot;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::disk::blocking_thread::{OneshotSender, oneshot};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
@@ -36,7 +36,7 @@ pub(super) enum TableInput {
 struct Task {
     input: TableInput,
     output: OutputOptions,
-    reply: OneshotSender<Result<UninstalledTables, StorageError>>,
+    reply: oneshot::Sender<Result<UninstalledTables, StorageError>>,
 }
 
 /// Owns a worker thread. Dropping it abandons unfinished tasks and joins the thread.
@@ -89,7 +89,7 @@ impl TaskSender {
         input: TableInput,
         output: OutputOptions,
     ) -> impl Future<Output = Result<UninstalledTables, StorageError>> + use<> {
-        let (reply, response) = oneshot();
+        let (reply, response) = oneshot::channel();
         // If the worker has exited, the task and its reply sender are dropped, and the future fails.
         let _ = self.0.send(Some(Task { input, output, reply }));
         async { response.await.unwrap_or(Err(THREAD_EXITED)) }
@@ -145,7 +145,7 @@ fn worker_loop<D: Disk>(
 ) {
     while let Ok(Some(Task { input, output, reply })) = queue.recv() {
         match run_unless_stopped(stop_flag, executor, write(factory, input, &output)) {
-            Some(result) => reply.send(result),
+            Some(result) => drop(reply.send(result)),
             None => return,
         }
     }

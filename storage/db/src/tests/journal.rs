@@ -182,7 +182,7 @@ fn journal_keeps_writes_made_during_a_flush() {
     db.rotate_memtable().expect("a memtable is free");
     put(&tree, 100..200);
     drop(resume);
-    job_result(db.core().job_sender.request(Job::WaitForFlush).wait()).expect("flushed");
+    job_result(db.core().job_sender.request(Job::WaitForFlush)).expect("flushed");
     assert_eq!(count(kill_image(dir.path()).path()), 200);
 }
 

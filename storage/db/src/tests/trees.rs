@@ -78,7 +78,7 @@ fn checkpoint_keeps_a_concurrently_removed_tree() {
     let pending = db.core().job_sender.request(|reply| Job::Checkpoint(copy.clone(), reply));
     assert!(db.remove_tree("t").expect("removed"));
     drop(resume);
-    job_result(pending.wait()).expect("created");
+    job_result(pending).expect("created");
     db.wait_for_compaction().expect("compacted");
     assert_eq!((count(&copy), db.stats().table_bytes < 100_000), (200, true));
 }

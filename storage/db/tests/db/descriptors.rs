@@ -3,9 +3,9 @@
 use super::child::is_own_process;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use pollster::block_on;
 use ringkv_db::{Db, Tree};
 use ringkv_storage::disk::Disk;
-use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};

@@ -106,15 +106,7 @@ impl<'v> Partition<'v> {
     /// Moves all tables of records to the last level, in one manifest edit.
     pub(super) fn pick_move(&self) -> Option<Compaction> {
         let upper: Vec<_> = self.records.iter().filter(|t| t.level < LAST_LEVEL).collect();
-        (!upper.is_empty()).then(|| Compaction {
-            inputs: upper.iter().map(|t| t.number).collect(),
-            level: LAST_LEVEL,
-            run: 0,
-            bottommost: true,
-            trivial_move: true,
-            table_bytes: u64::MAX,
-            input_bytes: total_bytes(&upper),
-        })
+        (!upper.is_empty()).then(|| Compaction { trivial_move: true, ..Compaction::merge(&upper, LAST_LEVEL) })
     }
 
     /// Returns the due rewrites of single tables of records, with their scores.

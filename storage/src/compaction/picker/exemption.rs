@@ -4,7 +4,7 @@
 //! level-0 runs that are newer than the exemption are compacted, with each other. The policy is size-tiered, like
 //! RocksDB's universal compaction, so that a byte is rewritten only a few times however long the exemption lasts.
 
-use super::{Compaction, CompactionOptions, TableMeta, total_bytes};
+use super::{Compaction, CompactionOptions, TableMeta, merge_level0, total_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An exemption has no effect while the tree has more sorted runs than this multiple of `runs_max`.
@@ -45,14 +45,6 @@ impl Exemption {
             }
             inputs.extend(run);
         }
-        Some(Compaction {
-            inputs: inputs.iter().map(|t| t.number).collect(),
-            level: 0,
-            run: inputs.last()?.run,
-            bottommost: false,
-            trivial_move: false,
-            table_bytes: u64::MAX,
-            input_bytes: total_bytes(&inputs),
-        })
+        Some(merge_level0(&inputs))
     }
 }

@@ -1,6 +1,6 @@
 use super::*;
-use crate::disk::blocking_thread::block_on;
 use crate::disk::conformance::{self, filled};
+use pollster::block_on;
 use std::task::{Context, Waker};
 
 fn disk() -> (tempfile::TempDir, PosixDisk) {

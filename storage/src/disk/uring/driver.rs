@@ -289,6 +289,17 @@ impl AsFd for Uring {
 }
 
 impl State {
+    /// Submits the queued entries, and blocks until one completes, a signal arrives or `timeout` has passed.
+    fn wait(&self, timeout: Duration) -> Result<(), UringError> {
+        let timeout = types::Timespec::from(timeout);
+        let waited = self.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&timeout));
+        match waited.map_err(|error| (error.raw_os_error(), error)) {
+            // A timeout, a signal, a temporary lack of memory or a full completion queue just ends the wait.
+            Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(()),
+            Err((_, error)) => Err(UringError::Enter(error)),
+        }
+    }
+
     /// Adds an entry to the submission queue or the backlog, preserving order. Rejects the entry after shutdown.
     fn enqueue(&mut self, entry: Entry) {
         if self.closed {
@@ -365,13 +376,7 @@ impl Inner {
         if state.has_work() || !state.uring.params().is_feature_ext_arg() {
             return Ok(false);
         }
-        let timeout = types::Timespec::from(timeout);
-        let slept = state.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&timeout));
-        match slept.map_err(|error| (error.raw_os_error(), error)) {
-            // A timeout, a signal, a temporary lack of memory or a full completion queue just ends the wait.
-            Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(true),
-            Err((_, error)) => Err(UringError::Enter(error)),
-        }
+        state.wait(timeout).map(|()| true)
     }
 
     /// Dispatches completions until the queue is empty, and returns their number. Stops after 64 batches, in case the
@@ -441,13 +446,7 @@ impl Inner {
         if self.state.borrow().slab.is_empty() {
             return Ok(());
         }
-        let time = types::Timespec::new().nsec(20_000_000);
-        let arguments = types::SubmitArgs::new().timespec(&time);
-        let waited = self.state.borrow_mut().uring.submitter().submit_with_args(1, &arguments);
-        match waited.map_err(|error| (error.raw_os_error(), error)) {
-            Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(()),
-            Err((_, error)) => Err(UringError::Enter(error)),
-        }
+        self.state.borrow().wait(Duration::from_millis(20))
     }
 }
 

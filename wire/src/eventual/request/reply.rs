@@ -95,7 +95,7 @@ impl Reply {
                 RESULT_FOUND => OpResult::Found(varint::get_bytes(&mut r)?),
                 3 => OpResult::Written(Dot::decode(&mut r)?),
                 4 => OpResult::Failed(Status::from_u8(r.u8()?).unwrap_or(Status::Unknown)),
-                got => return Err(WireError::InvalidValue { what: "result", got: got.into() }),
+                got => return Err(WireError::invalid("result", got)),
             });
         }
         let timestamp = (r.remaining() > 0).then(|| r.u64()).transpose()?;

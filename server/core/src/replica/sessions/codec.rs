@@ -52,7 +52,7 @@ impl StoredState {
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let version = r.u32()?;
         let Some(flags) = version.checked_sub(VERSION).filter(|&flags| flags <= SEALED + HAS_TRANSACTIONS) else {
-            return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
+            return Err(WireError::invalid("session table version", version));
         };
         let mut table = Sessions::new(budget_bytes);
         table.encoded_bytes_max.set(bytes.len());
@@ -148,7 +148,7 @@ impl Outcome {
         let version = r.u64()?;
         let status = r.u8()?;
         let known = Status::from_u8(status);
-        let status = known.ok_or(WireError::InvalidValue { what: "session outcome status", got: u64::from(status) })?;
+        let status = known.ok_or(WireError::invalid("session outcome status", status))?;
         let checksum = r.u64()?;
         let output_bytes = r.u16()?;
         Ok(Outcome { seq, expiry_ms, checksum, status, version, output: r.take(output_bytes.into())?[..].into() })

@@ -95,7 +95,7 @@ pub fn all(map: &ClusterMap) -> Vec<Sample> {
             Sample { name, kind, frames, allowed: allowed.split_whitespace().collect() }
         })
     };
-    Kind::all().flat_map(of_kind).collect()
+    (0..=u8::MAX).flat_map(Kind::from_u8).flat_map(of_kind).collect()
 }
 
 fn reads(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
