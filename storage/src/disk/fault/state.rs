@@ -164,8 +164,11 @@ impl State {
     }
 
     pub(super) fn used_by_prefix(&self, path: &str) -> u64 {
-        let below = self.names.iter().filter(|(name, _)| name.starts_with(path));
-        let inodes: BTreeSet<u64> = below.map(|(_, inode)| *inode).collect();
+        let below = self.names.range(path.to_owned()..).take_while(|(name, _)| name.starts_with(path));
+        // A small disk asks at each write, and a set would cost several times as much. Hard links count once.
+        let mut inodes = Vec::from_iter(below.map(|(_, inode)| *inode));
+        inodes.sort_unstable();
+        inodes.dedup();
         inodes.iter().filter_map(|i| self.inodes.get(i)).map(|i| i.visible.size).sum()
     }
 
