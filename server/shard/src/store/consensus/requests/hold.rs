@@ -34,6 +34,13 @@ fn credit_ns_max(env: &Env) -> u64 {
     CREDIT_MAX.ns(env.commit_time) + lease_ns(env)
 }
 
+/// Returns the time in which 1 ns of credit is regained, ns. A hold needs more credit on a slow cluster, so the refill
+/// grows with the credit, up to half of the time.
+fn refill_period(env: &Env) -> u64 {
+    let full_refill_ns = HOLD_SHARE_DIVISOR * CREDIT_MAX.min_ms * 1_000_000;
+    (full_refill_ns / CREDIT_MAX.ns(env.commit_time)).max(2)
+}
+
 struct Hold {
     id: PinId,
     tenant: Tenant,
@@ -67,7 +74,7 @@ impl HoldBudget {
     pub(super) fn used_ns(&mut self, now: Now, tenant: Tenant, env: &Env) -> u64 {
         let elapsed_ns = now.boot_ns.saturating_sub(std::mem::replace(&mut self.refilled_ns, now.boot_ns));
         // The tenants share the refill, so more tokens do not pause the writes for longer.
-        let refill_ns = elapsed_ns / HOLD_SHARE_DIVISOR / self.used_ns.len().max(1) as u64;
+        let refill_ns = elapsed_ns / refill_period(env) / self.used_ns.len().max(1) as u64;
         self.used_ns.retain(|_, used_ns| {
             // A stall that has passed must not delay the next snapshot for long.
             *used_ns = credit_ns_max(env).min(*used_ns).saturating_sub(refill_ns);
