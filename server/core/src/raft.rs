@@ -426,7 +426,7 @@ impl Raft {
 
     /// Sets the measured delays, which lengthen the timeouts. [`Raft::next_deadline_ns`] may become earlier.
     pub fn set_delays(&mut self, delays: Delays) {
-        self.timer.delays = delays;
+        self.timer.set_delays(self.now.boot_ns, self.random, delays);
     }
 
     /// Reports the applied index, for a state machine that may lag behind [`Effects::apply`].

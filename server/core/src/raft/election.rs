@@ -94,6 +94,18 @@ impl ElectionTimer {
         self.deadline_ns.saturating_add(disk_wait_ns).saturating_add(self.delays.campaign_ns)
     }
 
+    /// Takes new measurements. `stepped_ns` is the time of the replica's last step.
+    pub fn set_delays(&mut self, stepped_ns: u64, random: u64, delays: Delays) {
+        let earlier_base = self.base_timeout_ns();
+        self.delays = delays;
+        let base = self.base_timeout_ns();
+        // A timeout that was drawn on a slow network must not delay the failover once that has recovered.
+        let is_outdated = base < earlier_base && self.deadline_ns > stepped_ns.saturating_add(2 * base);
+        if is_outdated {
+            self.deadline_ns = stepped_ns + base + random % base;
+        }
+    }
+
     pub fn reset(&mut self, now_ns: u64, random: u64) {
         let base = self.base_timeout_ns();
         self.deadline_ns = now_ns.saturating_add(base + random % base);

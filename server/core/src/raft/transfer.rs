@@ -24,9 +24,14 @@ impl Raft {
         if to == self.me || !quorum::is_voter(config, to) {
             return;
         }
-        let deadline_ns = self.now.boot_ns.saturating_add(2 * self.timer.base_timeout_ns() + self.timer.disk_wait_ns());
+        let deadline_ns = self.transfer_deadline_ns();
         self.leader_state.transfer = Some(LeaderTransfer { to, deadline_ns, timeout_now_sent: false });
         self.maybe_send_timeout_now(out);
+    }
+
+    /// Returns the deadline of a transfer that starts now.
+    fn transfer_deadline_ns(&self) -> u64 {
+        self.now.boot_ns.saturating_add(2 * self.timer.base_timeout_ns() + self.timer.disk_wait_ns())
     }
 
     /// Sends `TimeoutNow` to the transfer target once the target has acknowledged the whole log.
@@ -49,6 +54,9 @@ impl Raft {
     pub(super) fn tick_transfer(&mut self, out: &mut Effects) {
         let Some(transfer) = self.leader_state.transfer else { return };
         if self.now.boot_ns < transfer.deadline_ns {
+            // The writes must not wait for delays that have passed since the start of the transfer.
+            let deadline_ns = transfer.deadline_ns.min(self.transfer_deadline_ns());
+            self.leader_state.transfer = Some(LeaderTransfer { deadline_ns, ..transfer });
             // A target that has just started ignores the message, and the writes would wait until the deadline.
             if transfer.timeout_now_sent && self.now.boot_ns >= self.leader_state.heartbeat_due_ns {
                 self.send(transfer.to, PeerBody::TimeoutNow, out);
