@@ -349,6 +349,11 @@ impl Conns {
         !open && (reach.failures > 0 || is_overdue)
     }
 
+    /// Returns whether the handshake with `store` was so slow that its requests get more than the attempt timeout.
+    pub fn is_slow(&self, store: StoreId) -> bool {
+        self.open_to(store).any(|(_, conn)| conn.timeout_ns > self.attempt_timeout_ns)
+    }
+
     /// Returns a random open connection that `is_allowed`, chosen by `random`.
     pub fn any_open(&self, random: u64, is_allowed: impl Fn(&Conn) -> bool) -> Option<ConnKey> {
         let first = ConnKey(if self.table.len() > CHOICES_MAX { (random >> 16) % self.last_key } else { 0 });

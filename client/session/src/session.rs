@@ -472,7 +472,12 @@ impl Session {
             return Err(unexpected);
         }
         let sent_ns = request.sent_ns;
-        let from = self.conns.table.get(&key).and_then(|c| c.store);
+        let Some(conn) = self.conns.table.get_mut(&key) else { return Ok(()) };
+        let from = conn.store;
+        // A far quicker reply shows that the cause of a slow handshake has passed.
+        if now.boot_ns.saturating_sub(sent_ns) < conn.timeout_ns / 16 {
+            conn.timeout_ns = 0;
+        }
         match (&request.kind, message.kind) {
             (RequestKind::Write(_), Kind::WriteReply) => {
                 self.replies().on_write_message(now, key, from, sent_ns, message)?

@@ -119,7 +119,9 @@ impl EventualBatchHandler<'_> {
         {
             return Choice::Send(store, key);
         }
-        let ranked = self.map.current.as_ref().map(|map| owners.rank(now, map, shard, route)).unwrap_or_default();
+        let mut ranked = self.map.current.as_ref().map(|map| owners.rank(now, map, shard, route)).unwrap_or_default();
+        // Even the refusal of such an owner could take most of a call's time.
+        ranked.sort_by_key(|&store| self.conns.is_slow(store));
         let mut wake_ns = u64::MAX;
         let mut should_wait = matches!(route, Route::Any | Route::Others(_));
         for store in ranked {

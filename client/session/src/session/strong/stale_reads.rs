@@ -32,7 +32,7 @@ const AVOID_NS: u64 = 1_000_000_000;
 pub(crate) enum Preference {
     SameRack,
     OtherRack,
-    /// The replica is joining, or its node has been silent for long.
+    /// The replica is joining, its connection is slow, or its node has been silent for long.
     LastResort,
 }
 
@@ -137,6 +137,9 @@ impl TargetHandler<'_> {
     /// Returns the replicas that the queue does not avoid, in the order in which to try them.
     fn next_replicas(&mut self, now: Now, s: usize, lane: Lane) -> Vec<(Preference, StoreId)> {
         let mut replicas = self.shards[s].ranked_replicas.clone();
+        for (preference, _) in replicas.iter_mut().filter(|(_, store)| self.conns.is_slow(*store)) {
+            *preference = Preference::LastResort;
+        }
         let reads = self.shards[s].stale_reads(lane);
         // The first target is random, so that many clients do not start at the same replica.
         let after_target = replicas.iter().position(|&(_, store)| store == reads.target).map(|at| at + 1);

@@ -1,5 +1,6 @@
 //! No kind of call waits for an unfit replica, or gives up on a fit one that is about to answer.
 
+use super::fitness::inject_for_everyone;
 use super::{inject, problems, setup};
 use crate::harness::{Harness, MS, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
@@ -103,4 +104,24 @@ fn cancelled_attempt_does_not_return_from_a_replaced_disk() {
     harness.sleep(65_000);
     assert_eq!(harness.values(&key), ["last"]);
     harness.verify();
+}
+
+#[test]
+fn follower_reads_avoid_a_replica_with_a_slow_handshake() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let cluster = &harness.cluster;
+    let follower = harness.follower();
+    inject_for_everyone(&harness, follower, LastingFault::SlowNetwork(400), 60_000);
+    let rack = format!("rack{}", follower + 1);
+    let host = cluster.tool_host(cluster.net.add_machine(), cluster.exec.new_group());
+    let config = SessionConfig { rack, ..SessionConfig::new(cluster.seeds(), ClientId([9; 16])) };
+    let client = Client::with_config(host, config);
+    for _ in 0..20 {
+        let client = client.clone();
+        let get = Command::Get { keyspace: KEYSPACE, key: "k0".into() };
+        let result = harness.run(async move { client.call(get, 700, Some(ReadLevel::Any)).await });
+        assert!(matches!(result, Completion::Get(Ok(_))), "{result:?}");
+        harness.sleep(500);
+    }
+    assert!(client.queue_depths().0.conns > 1, "the client must have reached the replica in its rack");
 }
