@@ -24,7 +24,7 @@ mod peer;
 mod speed;
 
 pub use group::{Behind, Group, GroupView, Successor};
-pub use monitor::{Local, Monitor, Outgoing};
+pub use monitor::{Fitness, Local, Monitor, Outgoing};
 pub use peer::Probe;
 pub use ringkv_wire::msg::heartbeat::Priority;
 

@@ -22,13 +22,14 @@ use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
 use ringkv_core::clock::SteadyClock;
 use ringkv_core::commit_time::CommitTime;
+use ringkv_core::leadership::Fitness;
 use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ pub(super) struct Env {
     /// Whether the store had a fault at the last health tick.
     pub(super) has_fault: bool,
     /// The peers that were unfit then.
-    pub(super) unfit_peers: BTreeSet<StoreId>,
+    pub(super) unfit_peers: BTreeMap<StoreId, Fitness>,
     /// The peers whose links have been stalled for the replacement delay.
     pub(super) lost_peers: Vec<StoreId>,
     /// The last time at which the cluster may have had undelivered eventual writes, boot ns.

@@ -110,11 +110,24 @@ impl Members<'_> {
         if member == self.me { Some(self.monitor.state()) } else { self.peer(member)?.state() }
     }
 
+    fn is_stalled(&self, member: MemberId) -> bool {
+        // A voter is no peer yet if the store lacks the newest map, which a faulty link may cause.
+        self.peer(member).map_or(self.monitor.is_unlinked && member != self.me, Peer::is_stalled)
+    }
+
+    /// Returns whether the links to a majority work.
+    fn is_linked(&self) -> bool {
+        quorum::has_majority(self.config, |member| !self.is_stalled(member))
+    }
+
     /// Returns the least delay that a majority stays within, or 0 if no majority responds.
     fn majority_ns(&self, delay_ns: impl Fn(MemberId, &StoreState) -> u64) -> u64 {
+        // The heartbeats of a stalled peer may be quick, but a commit waits for the others if they suffice.
+        let is_linked = self.is_linked();
+        let state = |member| self.state(member).filter(|_| !(is_linked && self.is_stalled(member)));
         // `quorum_value` finds the highest value that a majority reaches. The complement reverses the order, and makes
         // 0 the longest delay.
-        let complement = |member| self.state(member).map_or(0, |state| !delay_ns(member, state));
+        let complement = |member| state(member).map_or(0, |state| !delay_ns(member, state));
         match quorum::quorum_value(self.config, complement) {
             0 => 0,
             value => !value,
@@ -207,10 +220,7 @@ impl Group {
         // A majority that is only unreachable must not look like a lack of space.
         view.lacks_space = members.voters().any(is_low) && !quorum::has_majority(config, has_space);
 
-        // A voter is no peer yet if the store lacks the newest map, which a faulty link may cause.
-        let is_stalled =
-            |member| members.peer(member).map_or(monitor.is_unlinked && member != members.me, Peer::is_stalled);
-        let is_linked = quorum::has_majority(config, |member| !is_stalled(member));
+        let is_linked = members.is_linked();
         if is_linked {
             self.linked_ns = now_ns;
         }
@@ -359,7 +369,9 @@ impl Group {
         // A leader that still serves must not step down for a single voter, which may lack the log to win.
         let has_better_majority = quorum::has_majority(config, |member| is_better(&member));
         let may_step_down = if is_unable { has_alternative } else { own != Priority::Evicted && has_better_majority };
-        let prefers_transfer = self.attempts == 0 || !may_step_down;
+        // On a slow network, a transfer needs more trips than the silence of a leader that has stepped down.
+        let is_transfer_quick = self.attempts == 0 && !monitor.has_slow_network();
+        let prefers_transfer = is_transfer_quick || !may_step_down;
         match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
             // Between equal voters, leadership would move back and forth.
             Some(best) if best.priority < own && prefers_transfer => {

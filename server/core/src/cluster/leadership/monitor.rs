@@ -72,11 +72,19 @@ impl Demotion {
     }
 }
 
-/// How well a store would coordinate eventual requests. The default is the least value, and the best.
-#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Fitness {
+/// How well a store would coordinate eventual requests or transfer a snapshot. The default is the least value, and the
+/// best.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Fitness {
     priority: Priority,
     is_demoted: bool,
+}
+
+impl Fitness {
+    /// Returns whether the store has a fault now, and not only a demotion for an earlier one.
+    pub fn has_fault(&self) -> bool {
+        self.priority != Priority::Fit
+    }
 }
 
 fn fitness(state: &StoreState) -> Fitness {
@@ -171,20 +179,19 @@ impl Monitor {
     /// Returns the delay for which this store's own network is to blame.
     ///
     /// That is the round trip to the nearest other node. A single slow link has no guilty end, but transactions cross
-    /// it while both ends lead. The node with the higher ID therefore takes the blame, unless the other is demoted.
+    /// it while both ends lead. The end that is demoted therefore takes the blame, or else the one with the higher ID.
     fn network_ns(&self, own: NodeId) -> u64 {
         let heard = || self.peers.iter().filter(|(store, peer)| store.node != own && peer.state().is_some());
         // A peer with a stalled link may send no echoes, so its round trip is the last choice.
         let nearest = heard().map(|(_, peer)| peer).min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
         let nearest_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
-        let has_slow_link = |peer: &&Peer| {
-            let fit =
-                peer.state().filter(|state| state.priority == Priority::Fit && !state.is_demoted && !peer.is_stalled());
-            let peer_ns = fit.map(|state| state.delay_ns.saturating_sub(state.sync_ns));
+        let is_to_blame = |(store, peer): &(&StoreId, &Peer)| {
+            let is_preferred = |state: &&StoreState| (state.is_demoted, store.node) < (self.state.is_demoted, own);
+            let fit = peer.state().filter(|state| state.priority == Priority::Fit && !peer.is_stalled());
+            let peer_ns = fit.filter(is_preferred).map(|state| state.delay_ns.saturating_sub(state.sync_ns));
             is_very_slow(peer.round_trip_ns, peer_ns.map(|ns| ns.max(nearest_ns)))
         };
-        let lower = heard().filter(|(store, _)| store.node < own).map(|(_, peer)| peer);
-        lower.filter(has_slow_link).map(|peer| peer.round_trip_ns).fold(nearest_ns, u64::max)
+        heard().filter(is_to_blame).map(|(_, peer)| peer.round_trip_ns).fold(nearest_ns, u64::max)
     }
 
     /// Updates the delays that the store reports, and returns the priority that follows from its speed alone.
@@ -196,7 +203,9 @@ impl Monitor {
         let peers = Vec::from_iter(self.peers.values().filter_map(Peer::state));
         let elapsed_ns = now_ns.saturating_sub(self.ticked_ns);
         let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
-        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers);
+        let remote = self.peers.iter().filter(|(store, _)| store.node != local.node);
+        let distance_ns = remote.filter_map(|(_, peer)| peer.least_round_trip_ns).min().unwrap_or(0);
+        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, distance_ns);
         if is_stalled {
             Priority::Unable
         } else if is_slow {
@@ -265,6 +274,11 @@ impl Monitor {
         fitness(&self.state) == Fitness::default()
     }
 
+    /// Returns whether the store is slow because of its network.
+    pub(super) fn has_slow_network(&self) -> bool {
+        self.speed.slowness == Some(Cause::SlowNetwork)
+    }
+
     /// Returns whether another of the `owners` of a shard may coordinate better than this store, which is among them.
     ///
     /// The fittest owner that reaches a majority never says so, and a client therefore ends its search there.
@@ -280,15 +294,19 @@ impl Monitor {
         self.peers.get(&peer).and_then(Peer::state).map(fitness) > Some(Fitness::default())
     }
 
-    /// Returns the peers that call themselves unfit, or whose links have stalled.
-    pub fn unfit_peers(&self) -> BTreeSet<StoreId> {
-        self.peers.keys().copied().filter(|&peer| self.calls_itself_unfit(peer)).chain(self.stalled_peers()).collect()
+    /// Returns the fitness of the peers that call themselves unfit. A peer whose links have stalled counts as unable.
+    pub fn unfit_peers(&self) -> BTreeMap<StoreId, Fitness> {
+        let reported = self.peers.iter().filter_map(|(&store, peer)| Some((store, fitness(peer.state()?))));
+        let unfit = reported.filter(|(_, fitness)| *fitness != Fitness::default());
+        let stalled =
+            self.stalled_peers().map(|store| (store, Fitness { priority: Priority::Unable, is_demoted: true }));
+        unfit.chain(stalled).collect()
     }
 
     /// Returns whether the store has a fault now. A demotion alone does not count, because the transfer of a replica
     /// can cause one, and would then delay the next transfer for minutes.
     pub fn has_fault(&self) -> bool {
-        self.is_unlinked || self.speed.is_disk_stalled || fitness(&self.state).priority != Priority::Fit
+        self.is_unlinked || self.speed.is_disk_stalled || fitness(&self.state).has_fault()
     }
 
     /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty
@@ -338,7 +356,7 @@ impl Monitor {
     pub fn problems(&self) -> impl Iterator<Item = Subject> {
         let stalled = self.peers.iter().filter(|(_, peer)| peer.is_stalled() && peer.is_alive());
         // A distant node is no problem once the operator has turned off its leaders.
-        let is_intended = self.speed.slowness == Some(Cause::SlowNetwork) && self.state.priority == Priority::Evicted;
+        let is_intended = self.has_slow_network() && self.state.priority == Priority::Evicted;
         let slowness = self.speed.slowness.filter(|_| !is_intended);
         let own = slowness.into_iter().chain(self.speed.is_disk_stalled.then_some(Cause::DiskStalled));
         own.map(|cause| (cause, None)).chain(stalled.map(|(&store, _)| (Cause::LinkStalled, Some(store))))

@@ -6,7 +6,8 @@
 //!
 //! - A store is *stalled* while one write or read takes far too long. Clients are waiting, so this counts at once.
 //! - A store is *slow* if the delay that its disk, CPU and network add to a write stays too high. Requests still
-//!   succeed, so this counts only after [`SLOW_NS`], or after [`SUSPECT_NS`] if the delay is far too high.
+//!   succeed, so this counts only after [`SLOW_NS`], or after [`SUSPECT_NS`] if the delay is far too high. A far too
+//!   slow network counts after [`DISTANT_NS`].
 
 use super::peer::REPORTED_NS_MAX;
 use super::{Local, MS, SAMPLE_NS_MAX, SLOW_SYNC_NS};
@@ -40,6 +41,9 @@ pub(super) const SLOW_NS: u64 = 10_000 * MS;
 /// A store is a suspect from this time on. It exceeds the time for which one slow write counts, and the time until the
 /// peers report a delay that all stores share.
 const SUSPECT_NS: u64 = 3_000 * MS;
+/// A very slow network counts from this time on. No single write distorts its measurement, so the time only exceeds the
+/// trip on which the peers report a delay that all stores share.
+const DISTANT_NS: u64 = 1_600 * MS;
 /// For this long, a slow store is held to half of the limit. Without its leaders, it measures less of the same fault.
 const STRICT_NS: u64 = 600_000 * MS;
 /// A write waits for its leader's event loop when it arrives, when it is durable, and when a follower replies.
@@ -146,12 +150,19 @@ impl Speed {
         is_stalled
     }
 
-    /// Returns whether the store is slow in comparison with its `peers`. `elapsed_ns` is the time since the last tick.
+    /// Returns whether the store is slow in comparison with its `peers`. `elapsed_ns` is the time since the last tick,
+    /// and `distance_ns` the shortest round trip to another node.
     ///
     /// The rule has hysteresis. A counter rises while the delay is above the limit, and falls while it is below. The
     /// store becomes slow when the counter is full, and stays so until it is empty. A single good or bad tick thus
     /// moves no leader.
-    pub fn judge_slowness(&mut self, elapsed_ns: u64, sample: &Sample, peers: &[&StoreState]) -> bool {
+    pub fn judge_slowness(
+        &mut self,
+        elapsed_ns: u64,
+        sample: &Sample,
+        peers: &[&StoreState],
+        distance_ns: u64,
+    ) -> bool {
         let delay_ns = sample.disk_ns() + sample.cpu_ns + sample.network_ns;
         debug_assert!(delay_ns <= sample.reported_delay_ns(), "a store must not be slow among peers that equal it");
         let peers_delay_ns = median(peers.iter().map(|peer| peer.delay_ns));
@@ -163,9 +174,14 @@ impl Speed {
         // single peer with a fast link is proof enough.
         let peers_network_ns = peers.iter().map(|peer| peer.delay_ns.saturating_sub(peer.sync_ns)).min();
         let is_distant = is_very_slow(sample.network_ns.saturating_sub(sample.cpu_ns), peers_network_ns);
+        // Nor must the distance between all nodes hide a slow disk or CPU.
+        let shared_ns = distance_ns.min(peers_network_ns.unwrap_or(0));
+        let peers_machine_ns = peers_delay_ns.map(|ns| ns - shared_ns);
+        let is_machine_slow = exceeds(weight * (delay_ns - sample.network_ns), peers_machine_ns, SLOW_MARGIN_NS);
         let is_severe = is_distant || is_very_slow(delay_ns, peers_delay_ns);
-        self.is_delayed = is_severe || exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
-        if self.is_suspect() && is_severe {
+        self.is_delayed = is_severe || is_machine_slow || exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
+        let patience_ns = if is_distant { DISTANT_NS } else { SUSPECT_NS };
+        if is_severe && self.slow_ns >= patience_ns {
             self.slow_ns = SLOW_NS;
         } else if self.is_delayed {
             self.slow_ns = (self.slow_ns + elapsed_ns).min(SLOW_NS);

@@ -7,6 +7,7 @@
 use crate::store::handlers::NetHandler;
 use crate::store::handlers::event::Event;
 use ringkv_core::commit_time::CommitTime;
+use ringkv_core::leadership::Fitness;
 use ringkv_wire::ids::Now;
 
 /// Uncommitted bytes of the shards that a store leads, above which their replication may delay a request noticeably.
@@ -31,9 +32,10 @@ impl NetHandler<'_> {
         self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 
-    /// Returns whether this store leads nothing, and each of its eventual shards has another owner that is fit.
+    /// Returns whether this store leads nothing, and each of its eventual shards has another owner without a fault.
     fn is_dispensable(&self) -> bool {
-        let is_substitute = |store| store != self.env.config.id && !self.env.unfit_peers.contains(&store);
+        let has_fault = |store| self.env.unfit_peers.get(&store).is_some_and(Fitness::has_fault);
+        let is_substitute = |store| store != self.env.config.id && !has_fault(store);
         let mut eventual = self.shards.eventual.keys().filter_map(|&shard| self.env.map.shard(shard));
         !self.shards.iter().any(|state| state.replica.is_leader()) && eventual.all(|it| it.stores().any(is_substitute))
     }

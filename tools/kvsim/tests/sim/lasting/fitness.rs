@@ -232,7 +232,7 @@ fn leaders_leave_one_end_of_a_slow_link_and_come_to_rest() {
     harness.sleep(20_000);
     let elections = harness.cluster.checker.elections();
     harness.sleep(40_000);
-    assert_eq!(leaders(&harness, peer), 0, "transactions must not cross the link");
+    assert_eq!(leaders(&harness, 0).min(leaders(&harness, peer)), 0, "transactions must not cross the link");
     assert!(problems(&harness).contains("slow network"), "{}", problems(&harness));
     assert_eq!(harness.cluster.checker.elections(), elections);
 }

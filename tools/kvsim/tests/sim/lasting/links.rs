@@ -1,8 +1,8 @@
 //! Faults of single links, and links to the clients that carry only a part of the data.
 
 use super::fitness::inject_for_everyone;
-use super::{failed_puts, inject, leaders, setup, start};
-use crate::harness::{MS, SHARD, Setup};
+use super::{failed_puts, inject, leaders, problems, setup, start};
+use crate::harness::{Harness, MS, SHARD, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
 use kvsim::world::net::PacketFilter;
 use ringkv_session::{Command, Completion, ReadLevel};
@@ -12,6 +12,60 @@ use ringkv_wire::msg::admin;
 
 /// Outlasts each test.
 const FAULT_MS: u64 = 300_000;
+
+/// Keeps writing values of 3 kB to all shards beside the script, so that a follower on a slow link lacks entries.
+fn start_writers(harness: &Harness) {
+    for n in 0..24 {
+        let caller = harness.caller.clone();
+        let exec = harness.cluster.exec.clone();
+        harness.spawn(async move {
+            loop {
+                caller.put(&format!("k{n}"), 3_000, 3_000).await;
+                exec.sleep(200 * MS).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn leaders_leave_a_network_that_becomes_slower_within_4_s() {
+    let harness = start(setup());
+    start_writers(&harness);
+    // No step is long enough for an election, and the first one is a fault already.
+    for step in 1..=8 {
+        inject(&harness, 0, LastingFault::SlowNetwork(100 * step), FAULT_MS);
+        harness.sleep(200);
+    }
+    assert!(leaders(&harness, 0) > 0);
+    harness.sleep(2_400);
+    assert_eq!(leaders(&harness, 1) + leaders(&harness, 2), harness.cluster.map().shards.len());
+}
+
+#[test]
+fn leader_transfers_over_a_slow_link_if_its_other_link_has_stalled() {
+    let harness = start(setup());
+    // With only one better voter, a leader may not step down.
+    let node = harness.cluster.nodes[1].id().expect("the node has joined");
+    harness.admin(admin::Command::EvictLeaders { node, evicted: true });
+    inject(&harness, 0, LastingFault::SlowLink(2, 450), FAULT_MS);
+    start_writers(&harness);
+    harness.sleep(1_000);
+    assert!(leaders(&harness, 0) > 0);
+    inject(&harness, 0, LastingFault::Filter(Direction::With(1), PacketFilter::Of(Link::Bulk)), FAULT_MS);
+    harness.sleep(8_000);
+    assert_eq!(leaders(&harness, 0), 0);
+}
+
+#[test]
+fn one_end_of_a_slow_link_gives_up_its_leaders_although_the_lower_id_is_demoted() {
+    let harness = start(Setup { nodes: 4, ..setup() });
+    inject(&harness, 0, LastingFault::Filter(Direction::With(1), PacketFilter::Of(Link::Bulk)), FAULT_MS);
+    harness.sleep(3_000);
+    assert!(leaders(&harness, 0) > 0 && leaders(&harness, 2) > 0);
+    inject(&harness, 0, LastingFault::SlowLink(2, 450), FAULT_MS);
+    harness.sleep(5_000);
+    assert_eq!(leaders(&harness, 0).min(leaders(&harness, 2)), 0);
+}
 
 #[test]
 fn leader_steps_down_if_one_follower_is_cut_off_and_the_other_gets_no_appends() {
@@ -110,6 +164,56 @@ fn majority_is_not_blamed_for_the_slow_links_of_two_nodes() {
         inject(&harness, n, LastingFault::SlowLink(peer, 200), FAULT_MS);
     }
     harness.sleep(15_000);
-    let problems = harness.survey().health.problems;
-    assert!(problems.values().flat_map(|it| &it.stores).all(|it| harness.machine(it.node) < 2), "{problems:?}");
+    let found = harness.survey().health.problems;
+    assert!(found.values().flat_map(|it| &it.stores).all(|it| harness.machine(it.node) < 2), "{found:?}");
+}
+
+#[test]
+fn failover_is_quick_once_a_slow_network_has_recovered() {
+    let harness = start(setup());
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(900), 60_000));
+    harness.sleep(58_000);
+    let busiest = (0..3).max_by_key(|&n| leaders(&harness, n)).expect("there are nodes");
+    harness.cluster.kill(busiest, false);
+    harness.sleep(2_000);
+    assert_eq!(failed_puts(&harness, 10, 4_000), 0);
+}
+
+#[test]
+fn unequal_distances_are_no_fault_and_do_not_hide_a_starved_cpu() {
+    let harness = start(setup());
+    inject(&harness, 0, LastingFault::SlowLink(1, 40), FAULT_MS);
+    inject(&harness, 2, LastingFault::SlowNetwork(90), FAULT_MS);
+    // The stores must not have seen the fast network.
+    (0..3).for_each(|n| harness.restart(n, false));
+    harness.sleep(20_000);
+    assert_eq!(problems(&harness), "healthy");
+    inject(&harness, 0, LastingFault::StarvedCpu(110), FAULT_MS);
+    harness.sleep(20_000);
+    assert!(problems(&harness).contains("slow CPU"), "{}", problems(&harness));
+}
+
+#[test]
+fn failed_transfer_ends_soon_once_a_slow_network_has_recovered() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let [leader, target, other] = [0, 1, 2].map(|step| (harness.leader(SHARD) + step) % 3);
+    let evict = |n: usize| {
+        let node = harness.cluster.nodes[n].id().expect("the node has joined");
+        admin::Command::EvictLeaders { node, evicted: true }
+    };
+    harness.admin(evict(other));
+    // No step is long enough for an election.
+    for step in 1..=9 {
+        (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(100 * step), FAULT_MS));
+        harness.sleep(3_000);
+    }
+    assert_eq!(harness.leader(SHARD), leader);
+    let yielded = harness.counter("leaders_yielded");
+    let admin = harness.admin_of(leader);
+    let command = evict(leader);
+    harness.spawn(async move { admin.call(command).await });
+    assert!(harness.run_until(30_000, || harness.counter("leaders_yielded") > yielded));
+    harness.cluster.kill(target, false);
+    harness.cluster.net.heal_links_except(|_, _| false);
+    assert!(harness.put_with_timeout("k0", 10, 6_000));
 }

@@ -1,7 +1,7 @@
 //! A move or a catch-up does not wait for a faulty link or node if the sound ones suffice.
 
 use super::fitness::{inject_for_everyone, joining};
-use super::{inject, problems, setup};
+use super::{failed_puts, inject, problems, setup};
 use crate::harness::{SHARD, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
 use kvsim::world::net::PacketFilter;
@@ -103,4 +103,32 @@ fn transfers_to_a_hung_disk_do_not_delay_its_repair() {
     inject(&harness, 0, LastingFault::HungDisk, FAULT_MS);
     (0..3).for_each(|_| harness.fill(20_000));
     assert!(harness.poll(2 * MOVE_MS, || harness.shards_on(hung).is_empty()), "{:?}", harness.shards_on(hung));
+}
+
+#[test]
+fn transfers_to_a_hung_disk_do_not_delay_the_catch_up_of_a_demoted_follower() {
+    let harness = Setup { shards: 16, ..uncompressed(4) }.start();
+    let [sender, hung, demoted, other] = [0, 1, 2, 3];
+    for n in [hung, demoted, other] {
+        let node = harness.cluster.nodes[n].id().expect("the node has joined");
+        harness.admin(Command::EvictLeaders { node, evicted: true });
+    }
+    harness.sleep(2_000);
+    // The cut demotes the follower. Both nodes miss so many writes that they need snapshots.
+    inject(&harness, demoted, LastingFault::Cut(Direction::Both), FAULT_MS);
+    harness.cluster.kill(hung, false);
+    (0..8).for_each(|_| _ = failed_puts(&harness, 20_000, 1_000));
+    harness.cluster.start(hung);
+    assert!(harness.run_until(5_000, || harness.counter("snapshots_sent") > 0));
+    inject(&harness, hung, LastingFault::HungDisk, FAULT_MS);
+    harness.sleep(2_000);
+    harness.cluster.net.heal_links_except(|_, _| false);
+    let has_replica = |n, shard| harness.shard_view(n, shard).is_some();
+    let mut shards = harness.serving_shards();
+    shards.retain(|&shard| has_replica(sender, shard) && has_replica(demoted, shard) && !has_replica(hung, shard));
+    let has_caught_up = || shards.iter().all(|&it| harness.applied(demoted, it) == harness.applied(sender, it));
+    assert!(!has_caught_up());
+    let installed = harness.counter("snapshots_installed");
+    assert!(harness.poll(5_000, has_caught_up));
+    assert!(harness.counter("snapshots_installed") > installed);
 }

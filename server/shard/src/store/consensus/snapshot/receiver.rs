@@ -186,7 +186,7 @@ impl SnapshotHandler<'_> {
     }
 
     pub(super) fn is_fitter(&self, one: MemberId, other: MemberId) -> bool {
-        self.env.unfit_peers.contains(&other.store) && !self.env.unfit_peers.contains(&one.store)
+        self.env.unfit_peers.get(&one.store) < self.env.unfit_peers.get(&other.store)
     }
 
     /// Ends a transfer because the log already holds the snapshot's last entry. Replication can continue after it.
