@@ -56,6 +56,8 @@ pub struct Model {
     pub leading: Vec<ShardId>,
     /// Whether new and recovered groups wait before they elect their first leader.
     pub holds_founders: bool,
+    /// Whether the groups keep their voters, as during a long copy.
+    pub holds_moves: bool,
     /// The eventual replicas that have completed a move's pulls.
     pulled: BTreeSet<(ShardId, MemberId)>,
     /// The revision and the voters that each group has committed.
@@ -101,6 +103,7 @@ impl Model {
             mute: BTreeSet::new(),
             leading: Vec::new(),
             holds_founders: false,
+            holds_moves: false,
             pulled,
             groups,
             copied: 0,
@@ -253,7 +256,7 @@ impl Model {
     }
 
     fn advance_group(&mut self, shard: &ShardInfo) {
-        if self.holds_founders && !self.groups.contains_key(&shard.id) {
+        if self.holds_moves || (self.holds_founders && !self.groups.contains_key(&shard.id)) {
             return;
         }
         let wanted: Vec<_> = shard.wanted().map(ReplicaInfo::member).collect();

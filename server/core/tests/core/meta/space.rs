@@ -1,7 +1,7 @@
 //! The moves on disks of limited sizes.
 
-use crate::meta::model::{Model, RESERVE_BYTES};
-use ringkv_wire::ids::NodeId;
+use crate::meta::model::{Model, REPLACE_AFTER_S, RESERVE_BYTES};
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::{ReplicaRole, ShardInfo};
 
@@ -63,4 +63,42 @@ fn replicas_return_ever_later_to_a_disk_that_another_program_keeps_filling() {
         count(&model, 1, ReplicaRole::Staying) == 12
     });
     assert_eq!(has_returned, [true, true, false]);
+}
+
+/// Makes node 1 cross its high watermark, and keeps the resulting move from ending. Returns its shard and destination.
+fn start_move_for_space(model: &mut Model) -> (ShardId, NodeId) {
+    model.holds_moves = true;
+    resize(model, 1, 2);
+    model.run(3);
+    let moving = data_shards(model).iter().find_map(|shard| Some((shard.id, destination(model, shard.id)?)));
+    moving.expect("a replica must leave node 1")
+}
+
+fn destination(model: &Model, shard: ShardId) -> Option<NodeId> {
+    let joining = model.map.shard(shard)?.replicas.iter().find(|replica| replica.role == ReplicaRole::Joining);
+    joining.map(|replica| replica.store.node)
+}
+
+#[test]
+fn move_from_a_crowded_node_does_not_wait_for_a_destination_that_is_down() {
+    let mut model = four_nodes();
+    let (shard, first) = start_move_for_space(&mut model);
+    model.kill(first.0);
+    model.run(REPLACE_AFTER_S / 2);
+    assert_ne!(destination(&model, shard), Some(first));
+}
+
+#[test]
+fn reversed_move_does_not_return_to_a_destination_that_is_still_full() {
+    let mut model = four_nodes();
+    let (shard, first) = start_move_for_space(&mut model);
+    model.full.insert(first);
+    model.run(10);
+    assert_eq!(destination(&model, shard), Some(NodeId(1)), "the move must be reversed");
+    model.kill(1);
+    for _ in 0..2 * REPLACE_AFTER_S {
+        model.run(1);
+        assert_ne!(destination(&model, shard), Some(first));
+    }
+    assert_eq!(destination(&model, shard), None, "the move must be reversed again");
 }

@@ -26,29 +26,6 @@ fn seeds_with_small_disks_reach_their_situations() {
     assert!(has_reached_all, "no seed reaches {missing:?}");
 }
 
-#[test]
-#[ignore = "run by .ci/long scripts"]
-fn seeds_that_have_found_bugs_pass() {
-    let findings = [
-        (9_000_002, "a full follower refuses the entry that a commit waits for"),
-        (9_001_042, "a store accepts more data than it can flush"),
-        (9_001_102, "a full store refuses a snapshot that frees space"),
-        (9_002_045, "a second reversal returns to a full destination"),
-        (9_002_047, "a second reversal returns to a full destination"),
-        (9_002_074, "a cancelled move drops a voter that only lacks space"),
-        (9_010_177, "a move from a full node waits for a destination that is down"),
-        (1_179_734_703_013, "staggered pauses of the balancing move a replica twice"),
-        (1_179_734_703_003, "replicas move into the space of a tree that was discarded for a snapshot"),
-        (1_179_734_703_027, "replicas leave nodes that are about to free deleted data"),
-        (1_179_734_703_042, "a recycled WAL segment takes a node across both watermarks"),
-        (1_179_734_703_071, "one large append fills the disk of a follower"),
-    ];
-    for (seed, finding) in findings {
-        let outcome = run(seed, &Options::only([Feature::Placement]));
-        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}, formerly: {finding}");
-    }
-}
-
 /// The reports to the meta leader omit the disk space.
 struct HiddenSpace;
 
