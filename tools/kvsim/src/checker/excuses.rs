@@ -36,9 +36,9 @@
 //! - The status need not name a node if most of its peers are faulty too, if it hosts no replica, or if its narrow or
 //!   filtered link suffices for the load, because it does not stand out. It may name either end of a faulty link
 //!   (`sim/progress.rs`).
-//! - An eventual call is not promised if its quorum, its chosen coordinator or its client's pending update of the key
-//!   needs a faulty node. It may be refused for a context that has not spread yet, or as a retry beside a write from a
-//!   wrong clock (`checker/promise.rs`, `workload/client.rs`).
+//! - An eventual call is not promised if its quorum, its context, its chosen coordinator or its client's pending update
+//!   of the key needs a faulty node, or if it chooses a newcomer. It may be refused for a context that has not spread
+//!   yet, or as a retry beside a write from a wrong clock (`checker/promise.rs`, `workload/client.rs`).
 //! - [`Excuse::WrongClocks`]: after a start with a wrong clock or a step of 1 s, log time, TTLs and the order of lock
 //!   waiters are not compared with real time. A cluster cannot tell downtime from a wrong clock. Gap: one node
 //!   suffices, for the rest of the run (`faults/clock.rs`, `world/cluster/process.rs`, `workload/lock.rs`).
@@ -131,9 +131,9 @@
 //! - A run has one accident, on a healthy cluster, so that each loss has one cause. If a shard cannot lose a replica,
 //!   it is a recovery or a fork. Gap: a rollback comes at least 1 s after the writes that it undoes, and never on slow
 //!   disks (`sim/accidents.rs`).
-//! - Tasks take no time, and all stores of a node pause together, because one thread runs them in virtual time. The
-//!   real hosts, TLS, the node's join code and the client above its session do not run (`world/executor.rs`,
-//!   `world/host.rs`, `world/cluster/process.rs`, `workload/client.rs`).
+//! - Tasks take no time outside load runs, and all stores of a node pause together, because one thread runs them in
+//!   virtual time. The real hosts, TLS, the node's join code and the client above its session do not run
+//!   (`world/executor.rs`, `world/host.rs`, `world/cluster/process.rs`, `workload/client.rs`).
 //! - All nodes run the same code and protocol version, unless a scripted test changes the version (`plan.rs`).
 //! - The gossip scenarios run one at a time, with exact clocks and delays of up to 1 s, so that each has its own
 //!   deadline (`gossip/scenario.rs`, `gossip/cluster.rs`).

@@ -8,9 +8,10 @@
 use super::Checker;
 use crate::world::net::Machine;
 use ringkv_session::{Call, Cause, Command, Completion, Error, EventualCall, EventualOp};
+use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId};
 use ringkv_wire::msg::query::QueryKind;
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::status::Status;
 use std::cell::RefMut;
 use std::collections::BTreeSet;
@@ -141,7 +142,10 @@ impl Promise {
         // An owner that has failed and left still counts, so that the quorums overlap with earlier ones.
         let majority = map.eventual_pool(shard.id)?.majority();
         let quorum = call.quorum.or(default_quorum).unwrap_or(majority);
-        let has_coordinator = call.via.is_none_or(|node| self.is_sound(node));
+        // A newcomer coordinates nothing until its move has ended, and moves have a bound of their own.
+        let is_newcomer =
+            |node| shard.replicas.iter().any(|it| it.store.node == node && it.role == ReplicaRole::Joining);
+        let has_coordinator = call.via.is_none_or(|node| self.is_sound(node) && !is_newcomer(node));
         (has_coordinator && self.has_quorum(map, shard, quorum.into())).then_some(shard.id)
     }
 
@@ -166,6 +170,9 @@ impl Checker {
         }
         let map = self.newest_map();
         let shards = promise.needed_shards(&map, &call.command).filter(|shards| promise.covers(&map, shards))?;
+        if self.needs_faulty_owner(&promise, &map, &call.command) {
+            return None;
+        }
         let must_be_prompt = promise.is_minority_silent && now_ns >= promise.rest_ns();
         let call_ms = if must_be_prompt { CALL_AT_REST_MS } else { CALL_MS + promise.turn_ms };
         // A store holds a long poll on purpose, and a new leader starts that wait anew.
@@ -177,6 +184,15 @@ impl Checker {
         let description =
             format!("{kind} with a timeout of {timeout_ms} ms, {elapsed_ms} ms after the last fault began");
         Some(PromisedCall { description, shards, since_ns: promise.since_ns })
+    }
+
+    /// Returns whether `command` removes an element by a context whose writes no sound owner has.
+    fn needs_faulty_owner(&self, promise: &Promise, map: &ClusterMap, command: &Command) -> bool {
+        let Command::Eventual(call) = command else { return false };
+        let Some(Update::Remove(_, context)) = call.update() else { return false };
+        let owners = map.shard_of(call.keyspace, &call.key).into_iter().flat_map(ShardInfo::previous);
+        let mut sound = owners.filter(|owner| promise.is_sound(owner.store.node));
+        !sound.any(|owner| self.has_writes(owner.store, call.keyspace, &call.key, context.clock()))
     }
 
     /// Reports a promised call that the cluster has not answered.

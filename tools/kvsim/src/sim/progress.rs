@@ -178,7 +178,8 @@ impl Phase {
         loop {
             let asked_ns = cluster.exec.now_ns();
             let health = health(cluster, &admin).await;
-            if asked_ns >= cluster.checker.promise().rest_ns() {
+            // The stores are asked one by one, so a survey of faulty nodes may last for the rest of the phase.
+            if cluster.exec.now_ns() >= cluster.checker.promise().rest_ns() {
                 let stores = health.problems.values().flat_map(|problem| &problem.stores);
                 self.named.borrow_mut().extend(stores.map(|store| store.node));
                 let map = cluster.map();

@@ -10,6 +10,7 @@ use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::{Caller, counters, transactions};
 use crate::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
+use ringkv_shard::handle::StoreView;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -47,7 +48,10 @@ impl Simulation {
     pub(super) fn check_recovery(&self) {
         let cluster = &self.cluster;
         let exec = &self.cluster.exec;
-        let settle_by_ns = exec.now_ns() + SETTLE_TIMEOUT_NS;
+        // The cluster resets a store at most once per replacement delay, which may exceed the time for settling.
+        let is_corrupt_again = |view: &StoreView| view.awaiting_reset && view.map.reset_epoch(view.id) > 0;
+        let reset_ms = if cluster.views().iter().any(is_corrupt_again) { cluster.plan.replace_after_ms } else { 0 };
+        let settle_by_ns = exec.now_ns() + SETTLE_TIMEOUT_NS + reset_ms * MS;
         let epoch = cluster.map().epoch;
         let workload = &cluster.plan.workload;
         let _passed = self.check_availability()

@@ -1,6 +1,7 @@
 //! Connects the checker of eventual keyspaces to the stores, the disks, the clients and the faults.
 
 use super::calls::PendingEventual;
+use super::replica::LATEST;
 use super::{Dir, Eventual};
 use crate::checker::Checker;
 use crate::checker::excuses::Excuse;
@@ -10,6 +11,7 @@ use ringkv_session::{Call, Command, Completion};
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
 use ringkv_wire::entry::Entry;
+use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::{Changes, ReplicaState, TERM};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::ids::{KeyspaceId, MemberId, NodeId, ShardId, StoreId};
@@ -36,6 +38,17 @@ impl Checker {
         let replicas = eventual.replicas_of(eventual.keys.get(&key)?.shard);
         let (_, log) = replicas.filter(|(member, _)| member.store == store).last()?;
         log.object(&key).filter(|_| log.fate.ended_at.is_none()).cloned()
+    }
+
+    /// Returns whether the newest replica of the key's shard on `store` reflects all `writes` of `key`.
+    pub fn has_writes(&self, store: StoreId, keyspace: KeyspaceId, key: &[u8], writes: &VersionVector) -> bool {
+        let mut known = self.stored_object(store, keyspace, key).map(|object| object.clock).unwrap_or_default();
+        let eventual = self.eventual.borrow();
+        let replicas = eventual.map.shard_of(keyspace, key).into_iter().flat_map(|it| eventual.replicas_of(it.id));
+        if let Some((_, log)) = replicas.filter(|(member, _)| member.store == store).last() {
+            known.merge(&log.state(LATEST).seen);
+        }
+        known.covers_all(writes)
     }
 
     /// Accepts the loss of the eventual writes that only `node` holds, after a wipe or before a forced removal.
