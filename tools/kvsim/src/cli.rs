@@ -2,6 +2,7 @@
 
 pub mod fuzz;
 pub mod gossip;
+pub mod load;
 pub mod replay;
 pub mod run;
 pub mod shrink;

@@ -14,12 +14,14 @@
 //! - [`model`] interprets the logs on its own. Every result and every reply must equal the model's.
 //! - [`report`] formats the results, and [`shrink`] minimizes a failing run.
 //! - [`gossip`] is a separate simulation of gossip alone, with up to 1,000 nodes.
+//! - [`load`] measures the batching of a cluster whose cores are modelled.
 //!
 //! See `docs/project/testing.md` for an overview.
 
 pub mod checker;
 pub mod faults;
 pub mod gossip;
+pub mod load;
 pub mod model;
 pub mod plan;
 pub mod report;

@@ -3,7 +3,7 @@
 mod cli;
 
 use clap::{Parser, Subcommand};
-use cli::{fuzz, gossip, replay, run, shrink};
+use cli::{fuzz, gossip, load, replay, run, shrink};
 use std::process::ExitCode;
 
 /// The simulator allocates heavily, and mimalloc is faster than the system allocator.
@@ -31,6 +31,8 @@ enum Command {
     Shrink(shrink::ShrinkArgs),
     /// Simulate gossip and failure detection alone, with up to 1,000 nodes, and report detection times and traffic.
     Gossip(gossip::GossipArgs),
+    /// Run loads on modelled cores, and report the CPU time, the batch sizes and the latencies.
+    Load(load::LoadArgs),
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -40,6 +42,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Replay(args) => replay::replay(&args),
         Command::Shrink(args) => Ok(shrink::shrink(&args)),
         Command::Gossip(args) => Ok(gossip::gossip(&args)),
+        Command::Load(args) => Ok(load::load(&args)),
     }
 }
 
@@ -61,6 +64,8 @@ mod tests {
             "fuzz --seconds 1 --jobs 0",
             "replay --seed 1 --until never",
             "gossip --scenarios no-such-scenario",
+            "load --stores 0",
+            "load --rate 1000 --callers 4",
         ] {
             assert!(parsed(bad).is_err(), "{bad}");
         }

@@ -5,6 +5,7 @@
 pub mod admin;
 pub mod clock;
 pub mod cluster;
+pub mod cpu;
 pub mod executor;
 pub mod flaw;
 pub mod host;

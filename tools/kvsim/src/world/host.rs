@@ -3,6 +3,7 @@
 //! A virtual host gives one store or client its clock, network, disk and randomness for one process lifetime.
 
 use crate::world::clock::MachineClock;
+use crate::world::cpu::Cpu;
 use crate::world::executor::{Executor, TaskGroup};
 use crate::world::net::{EventSink, Machine, Net};
 use crate::world::rng::SimRng;
@@ -13,7 +14,7 @@ use ringkv_storage::throttle::scheduler::{self, Scheduler};
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{Hello, Role};
 use ringkv_wire::ids::{Now, StoreId};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -52,6 +53,8 @@ struct Inner {
     send_hook: RefCell<Option<SendHook>>,
     /// The destination of each outgoing connection to another store.
     stores: RefCell<BTreeMap<ConnId, StoreId>>,
+    /// The account of the host's CPU time, if that is modelled.
+    cpu: OnceCell<Rc<Cpu>>,
 }
 
 /// Callback that receives the destination and the bytes of each send, before they reach the network. The destination
@@ -75,7 +78,13 @@ impl VirtualHost {
             until_ns: Cell::new(u64::MAX),
             send_hook: RefCell::default(),
             stores: RefCell::default(),
+            cpu: OnceCell::new(),
         }))
+    }
+
+    /// Makes the host's tasks take CPU time. Call this once, before the host spawns a task.
+    pub fn set_cpu(&self, cpu: Rc<Cpu>) {
+        assert!(self.0.cpu.set(cpu).is_ok(), "a host has only one core");
     }
 
     /// Installs a hook that observes all sends. Call this before the host opens a connection.
@@ -120,10 +129,11 @@ impl VirtualHost {
     }
 
     /// Draws the delay between a network event and the event loop's wake-up. It is usually 2 to 60 µs; 1 in 2,000 is 1
-    /// to 30 ms, as if another process had the CPU.
+    /// to 30 ms, as if another process had the CPU. A modelled core has no such process.
     fn scheduling_delay_ns(&self) -> u64 {
         let rng = &self.0.parts.rng;
-        if rng.ratio(1, 2_000) { rng.between(1_000_000, 30_000_000) } else { rng.between(2_000, 60_000) }
+        let is_preempted = self.0.cpu.get().is_none() && rng.ratio(1, 2_000);
+        if is_preempted { rng.between(1_000_000, 30_000_000) } else { rng.between(2_000, 60_000) }
     }
 }
 
@@ -175,7 +185,11 @@ impl Host for VirtualHost {
             let _installed = scheduler::install(inner.clone());
             task.as_mut().poll(cx)
         });
-        self.0.parts.exec.spawn(self.0.parts.group, scheduled);
+        let HostParts { exec, net, group, .. } = &self.0.parts;
+        match self.0.cpu.get() {
+            Some(cpu) => exec.spawn(*group, cpu.clone().run(exec.clone(), net.clone(), Box::pin(scheduled))),
+            None => exec.spawn(*group, scheduled),
+        }
     }
 
     fn connect(&self, to: &Address, hello: Hello) -> ConnId {
@@ -191,7 +205,10 @@ impl Host for VirtualHost {
             // A hook decodes frames if it gets a peer, and a hello is no frame.
             hook(self.0.stores.borrow().get(&conn).copied().filter(|_| !bytes.starts_with(b"RKVH")), &bytes);
         }
-        self.0.parts.net.send(conn, bytes);
+        match self.0.cpu.get() {
+            Some(cpu) => cpu.send(conn, bytes),
+            None => self.0.parts.net.send(conn, bytes),
+        }
     }
 
     /// The send hook needs complete frames.
@@ -248,6 +265,9 @@ impl Host for VirtualHost {
             if let NetEvent::Opened { conn, hello: Hello { role: Role::Store, from, .. }, inbound: true } = event {
                 self.0.stores.borrow_mut().insert(*conn, *from);
             }
+        }
+        if let Some(cpu) = self.0.cpu.get() {
+            cpu.on_events(&self.0.inbox.borrow());
         }
         out.append(&mut self.0.inbox.borrow_mut());
     }

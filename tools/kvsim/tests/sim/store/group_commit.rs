@@ -2,6 +2,7 @@
 
 use crate::harness::{CALL_MS, Setup};
 use futures_util::future::join_all;
+use kvsim::load::{Arrivals, Load};
 use ringkv_session::ReadLevel;
 use ringkv_shard::config::StoreLimits;
 
@@ -75,4 +76,26 @@ fn light_writes_rarely_survey_idle_replicas() {
     let surveys = counts().0 - before.0;
     let virtual_ms = (counts().1 - before.1) / 1_000_000;
     assert!((1..=virtual_ms / 50 + 1).contains(&surveys), "{surveys} surveys per store in {virtual_ms} ms");
+}
+
+#[test]
+fn modelled_cores_limit_the_rate_and_make_batches_grow() {
+    let run = |callers| {
+        let load = Load {
+            nodes: 3,
+            stores: 1,
+            shares_core: true,
+            round_trip_us: 100,
+            clients: 1,
+            arrivals: Arrivals::Callers(callers),
+            reads_percent: 91,
+            duration_ms: 30,
+        };
+        load.run()
+    };
+    let [lone, many] = [1, 256].map(run);
+    assert_eq!((lone.failed_calls, many.failed_calls), (0, 0));
+    assert!(lone.calls_per_message < 1.1 && many.calls_per_message > 4.0, "{lone:?}, {many:?}");
+    let busy_share = many.calls_per_s * many.server_us_per_call / 1e6;
+    assert!((0.3..1.05).contains(&busy_share), "{many:?}");
 }
