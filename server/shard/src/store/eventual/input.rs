@@ -142,7 +142,8 @@ impl EventualHandler<'_> {
         }
         let Some(shard) = self.env.map.shard(request.header.shard) else { return false };
         let has_untried_owner = usize::from(request.header.attempt) + 1 < shard.replicas.len();
-        has_untried_owner && monitor.has_fitter_owner(shard.stores())
+        // A newcomer neither coordinates nor counts toward the majority before its move ends.
+        has_untried_owner && monitor.has_fitter_owner(shard.previous().map(|owner| owner.store))
     }
 
     /// Counts the keys of a request for the load of its replica, if the store has one. Returns the request's kind.

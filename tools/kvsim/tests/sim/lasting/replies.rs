@@ -125,3 +125,22 @@ fn follower_reads_avoid_a_replica_with_a_slow_handshake() {
     }
     assert!(client.queue_depths().0.conns > 1, "the client must have reached the replica in its rack");
 }
+
+#[test]
+fn sound_owners_coordinate_although_both_ends_of_a_move_are_cut_off() {
+    let harness = Setup { nodes: 5, ..Setup::eventual() }.start();
+    let [_, _, leaver] = harness.owners();
+    inject(
+        &harness,
+        harness.machine(leaver),
+        LastingFault::Filter(Direction::Both, PacketFilter::Of(Link::Bulk)),
+        60_000,
+    );
+    let newcomer = harness.drain(leaver);
+    inject(&harness, harness.machine(newcomer), LastingFault::Cut(Direction::Both), 60_000);
+    harness.sleep(5_000);
+    assert_eq!(harness.shard().replicas.len(), 4);
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    assert_eq!(harness.add_sibling(&caller.eventual(harness.keyspace, "key"), "value"), 2);
+    assert_eq!(caller.client.stats().retries, 0, "a sound owner must not send its clients to a faulty one");
+}
