@@ -66,9 +66,13 @@ impl HealthHandler<'_> {
         let config = replica.config();
         let is_sound = |store: StoreId| !self.env.is_down(store.node) && !self.health.monitor.calls_itself_unfit(store);
         let is_cut_off = |it: &MemberId| !self.net.links.health(it.store).is_usable() && is_sound(it.store);
+        // Without a new replica, a leaving leader may need each voter that stays for the next majority.
+        let is_removed = config.learners.is_empty() && info.wanted().all(|it| it.member() != replica.raft.id());
+        let awaited = if is_removed { &config.voters } else { &config.learners };
+        let is_blocked = awaited.iter().filter(|&&it| it != replica.raft.id()).any(is_cut_off);
         let others = config.voters.iter().copied().filter(may_lead);
         let next = others.min_by_key(|&voter| (voter < replica.raft.id(), voter));
-        next.filter(|_| now.boot_ns >= replica.leader_timers.next_rotation_ns && config.learners.iter().any(is_cut_off))
+        next.filter(|_| is_blocked && now.boot_ns >= replica.leader_timers.next_rotation_ns)
     }
 
     /// Transfers some leaderships to their [next leaders](Self::next_leader), if those are up to date.

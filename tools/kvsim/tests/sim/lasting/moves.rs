@@ -33,6 +33,19 @@ fn leader_that_cannot_reach_the_new_replica_hands_over() {
 }
 
 #[test]
+fn leaving_leader_that_cannot_reach_a_staying_voter_hands_over() {
+    let harness = Setup { shards: 16, ..Setup::default() }.start();
+    inject(&harness, 0, LastingFault::Filter(Direction::To(1), PacketFilter::Of(Link::Append)), FAULT_MS);
+    harness.sleep(5_000);
+    let led = Vec::from_iter(harness.serving_shards().into_iter().filter(|&shard| harness.leader(shard) == 0));
+    let name = harness.cluster.map().keyspaces[0].name.clone();
+    harness.admin(Command::AlterKeyspace { name, replicas: 2, whole_pool: true });
+    let faulty = harness.cluster.nodes[0].id().expect("the node has joined");
+    let has_left = || led.iter().any(|shard| !harness.shards_on(faulty).contains(shard));
+    assert!(harness.poll(MOVE_MS, has_left), "{led:?} {:?}", harness.cluster.map().shards);
+}
+
+#[test]
 fn eventual_move_does_without_an_owner_whose_links_stay_stalled() {
     for is_leaver in [true, false] {
         let harness = Setup { nodes: 5, replace_after_ms: 10_000, ..Setup::eventual() }.start();
