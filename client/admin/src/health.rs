@@ -19,7 +19,7 @@ mod stores;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::eventual::status::ReplicaStatus;
-use ringkv_wire::ring::topology::{NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::store_status::{FollowerStatus, Role, ShardStatus};
 use serde::Serialize;
 
@@ -291,8 +291,13 @@ fn assess_shard(inputs: &Inputs<'_>, shard: &ShardInfo, problems: &mut BTreeMap<
     for replica in &replicas {
         // A replica that a move is still filling, or has taken out of the group, is expected to be absent or behind.
         let votes = config.is_some_and(|config| replica.is_voter(config) || replica.is_outgoing(config));
+        let link_problem = || match leader {
+            Some(leader) => leader.replication_problem(replica),
+            // Without a leader, only the map tells that the other nodes cannot reach a store that answers here.
+            None => (inputs.map.node(replica.id.node)?.state == NodeState::Dead).then_some(Cause::Disconnected),
+        };
         let cause = match votes || replica.role == ReplicaRole::Staying {
-            true => replica.own_problem().or_else(|| leader?.replication_problem(replica)),
+            true => replica.own_problem().or_else(link_problem),
             false => replica.outage,
         };
         intact_voters += usize::from(votes && cause.is_none());

@@ -162,6 +162,16 @@ fn a_store_that_awaits_a_reset_does_not_vote() {
 }
 
 #[test]
+fn a_dead_node_that_answers_is_named_although_its_shard_has_no_leader() {
+    let mut scene = one_shard();
+    scene.replica(0).role = Role::PreCandidate;
+    let dead = scene.id(2);
+    scene.map.nodes[dead.node.0 as usize - 1].state = NodeState::Dead;
+    let health = scene.expect(Unavailable, Verdict::Failing, &[Cause::Disconnected, Cause::NoLeader]);
+    assert_eq!(health.problems[&Cause::Disconnected].stores, [dead].into());
+}
+
+#[test]
 fn a_silent_node_is_named_by_its_state_in_the_map() {
     for (state, cause) in [(NodeState::Dead, Cause::Dead), (NodeState::Replaced, Cause::Replaced)] {
         let mut scene = Scene::new(4, 3, 0);
