@@ -1,7 +1,7 @@
 //! Measures a store and its links, and compares the store with its peers.
 
 use super::peer::{Peer, Probe};
-use super::speed::{SLOW_NS, Speed, disk_probe_interval_ns, is_very_slow};
+use super::speed::{SLOW_NS, Speed, disk_probe_interval_ns, is_very_slow, median};
 use super::{MS, Priority};
 use crate::commit_time::CommitTime;
 use crate::conditions::Subject;
@@ -203,9 +203,12 @@ impl Monitor {
         let peers = Vec::from_iter(self.peers.values().filter_map(Peer::state));
         let elapsed_ns = now_ns.saturating_sub(self.ticked_ns);
         let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
-        let remote = self.peers.iter().filter(|(store, _)| store.node != local.node);
-        let distance_ns = remote.filter_map(|(_, peer)| peer.least_round_trip_ns).min().unwrap_or(0);
-        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, distance_ns);
+        let peers_machine_ns = median(self.peers.values().filter_map(|peer| {
+            let state = peer.state()?;
+            let distance_ns = peer.least_round_trip_ns.unwrap_or(0);
+            Some(state.delay_ns.saturating_sub(distance_ns).max(state.sync_ns))
+        }));
+        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, peers_machine_ns);
         if is_stalled {
             Priority::Unable
         } else if is_slow {

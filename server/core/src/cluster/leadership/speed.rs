@@ -151,7 +151,7 @@ impl Speed {
     }
 
     /// Returns whether the store is slow in comparison with its `peers`. `elapsed_ns` is the time since the last tick,
-    /// and `distance_ns` the shortest round trip to another node.
+    /// and `peers_machine_ns` the median of their delays without the distance to each.
     ///
     /// The rule has hysteresis. A counter rises while the delay is above the limit, and falls while it is below. The
     /// store becomes slow when the counter is full, and stays so until it is empty. A single good or bad tick thus
@@ -161,7 +161,7 @@ impl Speed {
         elapsed_ns: u64,
         sample: &Sample,
         peers: &[&StoreState],
-        distance_ns: u64,
+        peers_machine_ns: Option<u64>,
     ) -> bool {
         let delay_ns = sample.disk_ns() + sample.cpu_ns + sample.network_ns;
         debug_assert!(delay_ns <= sample.reported_delay_ns(), "a store must not be slow among peers that equal it");
@@ -174,9 +174,7 @@ impl Speed {
         // single peer with a fast link is proof enough.
         let peers_network_ns = peers.iter().map(|peer| peer.delay_ns.saturating_sub(peer.sync_ns)).min();
         let is_distant = is_very_slow(sample.network_ns.saturating_sub(sample.cpu_ns), peers_network_ns);
-        // Nor must the distance between all nodes hide a slow disk or CPU.
-        let shared_ns = distance_ns.min(peers_network_ns.unwrap_or(0));
-        let peers_machine_ns = peers_delay_ns.map(|ns| ns - shared_ns);
+        // Nor must the distance between the nodes hide a slow disk or CPU.
         let is_machine_slow = exceeds(weight * (delay_ns - sample.network_ns), peers_machine_ns, SLOW_MARGIN_NS);
         let is_severe = is_distant || is_very_slow(delay_ns, peers_delay_ns);
         self.is_delayed = is_severe || is_machine_slow || exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
@@ -212,7 +210,7 @@ pub(super) fn disk_probe_interval_ns<'a>(own: &StoreState, peers: impl Iterator<
 }
 
 /// Returns the median, or the larger of the two middle values.
-fn median(values: impl Iterator<Item = u64>) -> Option<u64> {
+pub(super) fn median(values: impl Iterator<Item = u64>) -> Option<u64> {
     let mut values = Vec::from_iter(values);
     values.sort_unstable();
     values.get(values.len() / 2).copied()
