@@ -3,7 +3,7 @@
 use crate::meta::model::{Model, REPLACE_AFTER_S, RESERVE_BYTES};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::Command;
-use ringkv_wire::ring::topology::{ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{ReplicaInfo, ReplicaRole, ShardInfo};
 
 const SHARD_BYTES: u64 = 1_000;
 
@@ -70,7 +70,9 @@ fn start_move_for_space(model: &mut Model) -> (ShardId, NodeId) {
     model.holds_moves = true;
     resize(model, 1, 2);
     model.run(3);
-    let moving = data_shards(model).iter().find_map(|shard| Some((shard.id, destination(model, shard.id)?)));
+    let leaves = |it: &ReplicaInfo| it.store.node == NodeId(1) && it.role == ReplicaRole::Leaving;
+    let mut leaving = data_shards(model).iter().filter(|shard| shard.replicas.iter().any(leaves));
+    let moving = leaving.find_map(|shard| Some((shard.id, destination(model, shard.id)?)));
     moving.expect("a replica must leave node 1")
 }
 
