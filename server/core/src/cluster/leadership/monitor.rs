@@ -205,7 +205,7 @@ impl Monitor {
         let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
         let peers_machine_ns = median(self.peers.values().filter_map(|peer| {
             let state = peer.state()?;
-            let distance_ns = peer.least_round_trip_ns.unwrap_or(0);
+            let distance_ns = peer.least_round_trip_ns.unwrap_or(0) + self.speed.round_trip_lag_ns();
             Some(state.delay_ns.saturating_sub(distance_ns).max(state.sync_ns))
         }));
         let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, peers_machine_ns);

@@ -194,6 +194,11 @@ impl Speed {
         self.slowness.is_some()
     }
 
+    /// Returns the most that the store's event loop adds to a peer's round trip. It both reads and answers late.
+    pub fn round_trip_lag_ns(&self) -> u64 {
+        2 * self.lag_ns
+    }
+
     /// Returns whether the store has been delayed for too long to take further work. It may not be slow yet.
     pub fn is_suspect(&self) -> bool {
         self.slow_ns >= SUSPECT_NS
