@@ -205,8 +205,10 @@ impl Monitor {
         let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
         let peers_machine_ns = median(self.peers.values().filter_map(|peer| {
             let state = peer.state()?;
-            let distance_ns = peer.least_round_trip_ns.unwrap_or(0) + self.speed.round_trip_lag_ns();
-            Some(state.delay_ns.saturating_sub(distance_ns).max(state.sync_ns))
+            let distance_ns = peer.least_round_trip_ns.unwrap_or(0);
+            // A peer counts its quickest link. Among near nodes, that is not the one to a store that lags.
+            let lag_ns = self.speed.round_trip_lag_ns().min(distance_ns);
+            Some(state.delay_ns.saturating_sub(distance_ns + lag_ns).max(state.sync_ns))
         }));
         let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, peers_machine_ns);
         if is_stalled {
