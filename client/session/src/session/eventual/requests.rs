@@ -12,6 +12,7 @@ use ringkv_wire::eventual::request::{self, Operations};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::limits::ATTEMPT_MS_MAX;
+use ringkv_wire::limits::QUORUM_WAIT_MS;
 use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::status::Status;
 
@@ -164,7 +165,8 @@ impl EventualBatchHandler<'_> {
         let first_call = ops.first()?.call;
         // The coordinator waits for other replicas during half of the request's time, which is the quorum wait.
         let attempt_ms = self.config.attempt_timeout_ms;
-        let quorum_ms = attempt_ms.max(QUORUM_WAIT_MS_MIN);
+        let least_ms = if self.exceeds_majority(id.0, settings) { QUORUM_WAIT_MS } else { QUORUM_WAIT_MS_MIN };
+        let quorum_ms = attempt_ms.max(least_ms);
         let left_ms = latest_ns.saturating_sub(now.boot_ns) / 1_000_000;
         let deadline_ms = left_ms.min(2 * quorum_ms).max(1) as u32;
         let header =
@@ -205,6 +207,14 @@ impl EventualBatchHandler<'_> {
         self.requests.scratch = body;
         self.eventual.schedule_probes(self.config, now);
         Some(())
+    }
+
+    /// Returns whether a request writes to more than a majority of the owners. It depends on the slow ones, whichever
+    /// owner coordinates it, so an early end of its wait gains nothing.
+    fn exceeds_majority(&self, shard: ShardId, settings: Settings) -> bool {
+        let Some(map) = self.map.current.as_ref().filter(|_| settings.kind.is_write()) else { return false };
+        let quorum = settings.quorum.or_else(|| map.keyspace_by_id(settings.keyspace)?.eventual?.write_quorum);
+        quorum.zip(map.eventual_pool(shard)).is_some_and(|(quorum, pool)| quorum > pool.majority())
     }
 
     /// Fails an operation whose route has no owner left.

@@ -1,7 +1,7 @@
 //! Tests of writes during partitions and outages, and of the siblings and clocks that they leave.
 
 use crate::harness::eventual::{DETECTION_MS, blind_put};
-use crate::harness::{Harness, Setup};
+use crate::harness::{Harness, MS, Setup};
 use bytes::Bytes;
 use kvsim::world::net::EventSink;
 use ringkv_wire::eventual::Resolve;
@@ -149,5 +149,19 @@ fn two_alternating_writers_leave_at_most_two_siblings() {
         most = most.max(read.object.items.len());
     }
     assert_eq!(most, 2);
+    harness.verify();
+}
+
+#[test]
+fn write_to_all_owners_waits_for_one_whose_disk_stalls_beyond_the_attempt_timeout() {
+    let harness = Setup::eventual().start();
+    let [coordinator, stalled, _] = harness.owners();
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    let key = caller.eventual(harness.keyspace, "alice").via(coordinator).w(3);
+    assert_eq!(harness.add_sibling(&key, "before"), 3);
+    let end_ns = harness.cluster.exec.now_ns() + 1_500 * MS;
+    harness.cluster.nodes[harness.machine(stalled)].latency.hang_until(end_ns);
+    assert_eq!(harness.add_sibling(&key, "during"), 3);
+    assert!(harness.cluster.exec.now_ns() >= end_ns, "the third copy must have waited for the disk");
     harness.verify();
 }
