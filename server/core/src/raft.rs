@@ -305,7 +305,7 @@ impl Raft {
                 let transfer = self.leader_state.transfer.map_or(u64::MAX, |transfer| transfer.deadline_ns);
                 self.leader_state.heartbeat_due_ns.min(transfer)
             }
-            _ if quorum::is_voter(&self.active_config().1, self.me) => self.timer.due_ns(),
+            _ if self.leader.is_some() || quorum::is_voter(&self.active_config().1, self.me) => self.timer.due_ns(),
             _ => u64::MAX,
         }
     }

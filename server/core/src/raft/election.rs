@@ -147,6 +147,8 @@ impl Raft {
         // A new term would only queue up behind a vote that is not durable yet.
         let is_writing_vote = self.vote.is_some() && self.unstable.durable_hard_state() != self.hard_state();
         if !quorum::is_voter(&self.active_config().1, self.me) || is_writing_vote {
+            // Clients that were redirected to a former leader might never try the present one.
+            self.leader = None;
             self.reset_timer();
             self.timer.awaits_election = is_writing_vote;
             return;

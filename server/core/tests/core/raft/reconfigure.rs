@@ -34,6 +34,13 @@ fn voter_that_missed_the_promotion_of_the_candidate_votes() {
     assert!(status.contains("4 leader"), "{status}");
 }
 
+/// It would otherwise redirect clients to that store for good, because it never campaigns.
+#[test]
+fn learner_forgets_a_silent_leader() {
+    let status = last_output("boot 2 learner 1; timeout 1; stabilize; partition 3; advance 2000ms; status");
+    assert!(status.contains("3 follower t1 of -"), "{status}");
+}
+
 #[test]
 fn voters_change_only_through_a_joint_configuration() {
     assert!(!is_accepted("configure 1 voters 1"));
