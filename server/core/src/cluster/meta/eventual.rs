@@ -79,10 +79,12 @@ fn may_unlist(
     replica: &ReplicaInfo,
 ) -> bool {
     let mut serving = shard.previous().filter(|other| reports.is_serving(other.store, now, 0));
+    // A report from before the move may be the last one of a store that has failed since.
+    let knows_move = |other: &ReplicaInfo| reports.stores[&other.store].report.epoch >= shard.revision;
     match replica.role {
         // While no established replica serves, the joining one may be the last that has the data.
         ReplicaRole::Joining => serving.next().is_some(),
-        _ => serving.any(|other| fault(map, health, shard, other).is_none()),
+        _ => serving.any(|other| knows_move(other) && fault(map, health, shard, other).is_none()),
     }
 }
 

@@ -226,6 +226,17 @@ fn no_replica_is_unlisted_while_no_established_one_serves() {
 }
 
 #[test]
+fn failed_replica_stays_listed_if_the_other_one_stops_just_before_the_repair() {
+    let mut model = with_one_shard(7, 2);
+    let before = nodes_in(&model, Staying);
+    model.kill(before[0]);
+    model.run(REPLACE_AFTER_S - 1);
+    model.kill(before[1]);
+    model.run(3);
+    assert_eq!(nodes_in(&model, Leaving), [before[0]]);
+}
+
+#[test]
 fn one_live_replica_repairs_its_shard_unless_too_many_nodes_are_down() {
     for (nodes, is_repaired) in [(6, true), (5, false)] {
         let mut model = with_one_shard(nodes, 3);
