@@ -70,7 +70,7 @@ impl Simulation {
         promise.turn_ms = if cluster.plan.has(Feature::Contention) { TURN_MS } else { 0 };
         if !cluster.plan.has(Feature::Faults) {
             promise.situation = "the run has had no fault".to_owned();
-            let following = follow_nodes(cluster.clone(), BTreeSet::new(), 0, cluster.plan.load_ns);
+            let following = follow_nodes(cluster.clone(), Faults::Minority(BTreeMap::new()), cluster.plan.load_ns);
             cluster.exec.spawn(self.harness_group, following);
         }
         cluster.exec.spawn(self.harness_group, probes::write_values(cluster.clone(), self.clients.clone()));
@@ -97,7 +97,7 @@ impl Simulation {
         let clients = self.clients.clone();
         let named = RefCell::default();
         let phase = Rc::new(Phase { cluster: cluster.clone(), clients, group, rng, faults, start_ns, end_ns, named });
-        exec.spawn(group, follow_nodes(cluster.clone(), phase.faults.machines(), phase.faults.allowance_ms(), end_ns));
+        exec.spawn(group, follow_nodes(cluster.clone(), phase.faults.clone(), end_ns));
         exec.spawn(group, phase.clone().follow_status());
         exec.spawn(group, phase.clone().disturb_clients());
         exec.spawn(group, phase.clone().require_rest());
@@ -134,11 +134,11 @@ impl Simulation {
 
 /// Keeps the promise informed of the sound nodes. The operator's procedures may stop and start some, and disks may
 /// fill.
-async fn follow_nodes(cluster: Rc<Cluster>, faulty: BTreeSet<usize>, allowance_ms: u64, until_ns: u64) {
+async fn follow_nodes(cluster: Rc<Cluster>, faults: Faults, until_ns: u64) {
+    let allowance_ms = faults.allowance_ms() + transfer_ms(&cluster);
     while cluster.exec.now_ns() < until_ns {
-        let is_sound = |&n: &usize| !faulty.contains(&n) && faults::is_intact(&cluster, n);
-        let sound = (0..cluster.nodes.len()).filter(is_sound).filter_map(|n| cluster.nodes[n].id()).collect();
-        cluster.checker.promise().set_terms(cluster.exec.now_ns(), sound, allowance_ms + transfer_ms(&cluster));
+        let sound = faults.sound_nodes(&cluster);
+        cluster.checker.promise().set_terms(cluster.exec.now_ns(), sound, allowance_ms);
         cluster.exec.sleep(POLL_NS).await;
     }
 }

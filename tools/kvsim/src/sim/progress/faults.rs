@@ -7,7 +7,9 @@ use crate::sim::disk_space::mixed::has_space;
 use crate::world::cluster::Cluster;
 use crate::world::executor::TaskGroup;
 use crate::world::rng::SimRng;
-use ringkv_wire::ring::topology::ShardInfo;
+use ringkv_shard::handle::ShardView;
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::{ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -16,7 +18,7 @@ use std::rc::Rc;
 const RECOVERY_MS: u64 = 3_000;
 
 /// The faults of one phase.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Faults {
     /// These machines keep their random faults. Most also get a lasting one.
     Minority(BTreeMap<usize, Option<(LastingFault, Reach)>>),
@@ -25,10 +27,24 @@ pub(super) enum Faults {
 }
 
 /// Returns whether machine `n` runs a member whose files are intact, and whose disk has space.
-pub(super) fn is_intact(cluster: &Cluster, n: usize) -> bool {
+fn is_intact(cluster: &Cluster, n: usize) -> bool {
     let node = &cluster.nodes[n];
     let is_member = node.id().is_some_and(|id| cluster.map().node(id).is_some());
     is_member && node.is_up() && !node.is_corrupt() && !cluster.is_exiting(n) && has_space(cluster, n)
+}
+
+/// Returns the nodes with a voter that lacks committed entries while its store transfers a snapshot.
+fn rebuilding_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let map = cluster.map();
+    let views = cluster.views();
+    let is_behind = |own: &ShardView| {
+        let is_voter = |replica: &ReplicaInfo| replica.id == own.replica && replica.role != ReplicaRole::Joining;
+        let mut peers = views.iter().flat_map(|view| &view.shards).filter(|peer| peer.shard == own.shard);
+        map.shard(own.shard).is_some_and(|shard| shard.replicas.iter().any(is_voter))
+            && peers.any(|peer| peer.commit > own.last_index)
+    };
+    let rebuilding = views.iter().filter(|view| view.queues.snapshots > 0 && view.shards.iter().any(is_behind));
+    rebuilding.map(|view| view.id.node).collect()
 }
 
 impl Faults {
@@ -64,6 +80,26 @@ impl Faults {
             Faults::Minority(faults) => faults.keys().copied().collect(),
             Faults::All(_) => BTreeSet::new(),
         }
+    }
+
+    /// Returns the nodes that have no fault at present, and that clients can reach.
+    pub(super) fn sound_nodes(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
+        let map = cluster.map();
+        let faulty = self.machines();
+        let intact = (0..cluster.nodes.len()).filter(|&n| !faulty.contains(&n) && is_intact(cluster, n));
+        let mut sound = BTreeMap::from_iter(intact.filter_map(|n| Some((cluster.nodes[n].id()?, &cluster.nodes[n]))));
+        // Clients take the addresses from the map, and only a majority of the meta group can enter a new one.
+        let meta_stores = Vec::from_iter(map.shard(ShardId::META).into_iter().flat_map(ShardInfo::previous));
+        let sound_voters = meta_stores.iter().filter(|it| sound.contains_key(&it.store.node) && !map.is_lost(it));
+        if 2 * sound_voters.count() <= meta_stores.len() {
+            sound.retain(|&id, node| map.node(id).is_some_and(|info| info.address == node.profile.borrow().address));
+        }
+        // Each table of a snapshot needs several disk operations, so no number of commit times bounds a transfer.
+        if self.are_all_disks_slow() {
+            let rebuilding = rebuilding_nodes(cluster);
+            sound.retain(|id, _| !rebuilding.contains(id));
+        }
+        sound.into_keys().collect()
     }
 
     /// Returns the lasting faults of single machines.
