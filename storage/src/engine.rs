@@ -30,6 +30,7 @@ use crate::tree::version::Version;
 use crate::tree::view::KeptMemtables;
 use crate::tree::{Tree, TreeState};
 use cache_size::CacheSize;
+use futures_util::stream::{self, StreamExt};
 use pinning::RepinState;
 use ringkv_wire::ids::ShardId;
 use std::cell::{Cell, RefCell};
@@ -48,6 +49,8 @@ const CACHE_RESIZE_STEPS: usize = 64;
 /// An engine is dense while its indexes exceed `cache_bytes / DENSE_INDEX_DIVISOR`. The rest of the budget lets the
 /// data grow several times, even if the older tables are never rewritten.
 const DENSE_INDEX_DIVISOR: usize = 3;
+/// The number of tables that a tree opens or links at the same time.
+const CONCURRENT_FILES_MAX: usize = 8;
 
 /// Configuration of an [`Engine`].
 #[derive(Clone, Debug)]
@@ -544,6 +547,18 @@ impl<D: Disk> EngineState<D> {
         self.next_cache_id.set(cache_id + 1);
         let path = self.table_path(table_ref.number);
         Table::open_lenient(self.disk.clone(), path, table_ref, cache_id, &self.context).await
+    }
+
+    /// Runs `operations` on files, several at a time, and returns their results in order. A split waits for them, and
+    /// would otherwise take several round trips to the disk for each table.
+    pub(crate) async fn for_each_file<T>(
+        &self,
+        operations: impl Iterator<Item = impl Future<Output = Result<T, StorageError>>>,
+    ) -> Result<Vec<T>, StorageError> {
+        let concurrency = self.disk.extra_files_max().clamp(1, CONCURRENT_FILES_MAX);
+        // All operations end before an error is returned, so that none creates a file after the cleanup.
+        let results: Vec<_> = stream::iter(operations).buffered(concurrency).collect().await;
+        results.into_iter().collect()
     }
 
     pub(crate) fn table_path(&self, number: u64) -> String {

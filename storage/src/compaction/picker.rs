@@ -169,11 +169,6 @@ impl Compaction {
             input_bytes: total_bytes(tables),
         }
     }
-
-    /// Returns the disk space that the output may take. Dead data counts too, because its size is only an estimate.
-    pub(crate) fn output_bytes_max(&self) -> u64 {
-        if self.trivial_move { 0 } else { self.input_bytes }
-    }
 }
 
 /// Returns the target size of a last-level table for a tree of `tree_bytes`.

@@ -6,7 +6,8 @@ mod oversized;
 use crate::compaction::picker::change_logs::{LargeLogs, log_of};
 use crate::compaction::picker::dead_data::inherited_skip_cost;
 use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
-use crate::disk::Disk;
+use crate::disk::{ALIGN, Disk};
+use crate::engine::{EngineOptions, EngineState};
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange};
 use crate::limits::LAST_LEVEL;
@@ -27,6 +28,32 @@ use std::sync::atomic::Ordering;
 
 /// Ratio of upper-level bytes to last-level bytes above which an idle tree needs a full compaction.
 const FULL_COMPACTION_RATIO: f64 = 1.0 / 16.0;
+
+impl<D: Disk> Version<D> {
+    /// Returns whether `compaction` writes no table. A trivial move becomes a rewrite if the table is degraded or the
+    /// output level uses another compression.
+    fn only_moves(&self, compaction: &Compaction, options: &EngineOptions) -> bool {
+        let can_move = |live: &LiveTable<D>| {
+            // Change records always move: one rewrite of several tables could span the tables between them.
+            let is_log = log_of(live.entry.bounds.smallest(), live.entry.bounds.largest()).is_some();
+            let keeps_codec = options.compression_of(live.entry.level) == options.compression_of(compaction.level);
+            is_log || (keeps_codec && !live.is_degraded())
+        };
+        let mut inputs = self.live_tables().filter(|live| compaction.inputs.contains(&live.entry.file.number));
+        compaction.trivial_move && inputs.all(can_move)
+    }
+
+    /// Returns the disk space that the output of `compaction` may take. Dead data counts too, because its size is only
+    /// an estimate.
+    pub(crate) fn output_bytes_max(&self, compaction: &Compaction, engine: &EngineState<D>) -> u64 {
+        if self.only_moves(compaction, &engine.options) {
+            return 0;
+        }
+        // Each further table has its own metadata, and ends with a whole page.
+        let table_bytes = compaction.table_bytes.min(engine.table_bytes_max.get());
+        compaction.input_bytes + compaction.input_bytes / table_bytes.max(1) * ALIGN as u64
+    }
+}
 
 /// Writes the output of a compaction, given the input runs (newest first) and the output options.
 pub trait CompactionWriter<D: Disk>:
@@ -142,7 +169,7 @@ impl<D: Disk> Compactor<'_, D> {
 
     /// Returns the free bytes that the next [`Tree::compact_fully_step`] may need before it frees any.
     pub fn full_step_bytes(&self) -> u64 {
-        self.next_full_step().map_or(0, |step| step.output_bytes_max())
+        self.next_full_step().map_or(0, |step| self.levels.version().output_bytes_max(&step, self.engine))
     }
 
     /// Picks and runs one compaction under the compaction lock. Returns false if none was due.
@@ -205,15 +232,7 @@ impl<D: Disk> Compactor<'_, D> {
         let inputs: Vec<Arc<Run<D>>> =
             before.runs.iter().filter_map(|run| run.subset(&compaction.inputs).map(Arc::new)).collect();
         let removed: Vec<u64> = compaction.inputs.iter().copied().collect();
-        let options = &self.engine.options;
-        // A trivial move becomes a rewrite if the table is degraded or the output level uses another compression.
-        // Change records always move: one rewrite of several tables could span the tables between them.
-        let can_move = |live: &LiveTable<D>| {
-            let is_log = log_of(live.entry.bounds.smallest(), live.entry.bounds.largest()).is_some();
-            let keeps_codec = options.compression_of(live.entry.level) == options.compression_of(compaction.level);
-            is_log || (keeps_codec && !live.is_degraded())
-        };
-        let opened = if compaction.trivial_move && inputs.iter().flat_map(|run| run.live_tables()).all(can_move) {
+        let opened = if before.only_moves(&compaction, &self.engine.options) {
             None
         } else {
             // Under an exemption, level-0 output is split like a flush. One table would join all overlap groups.

@@ -32,17 +32,20 @@ impl<D: Disk> Installer<'_, D> {
         let engine = self.engine;
         let mut record = parent.to_record();
         let mut links = Vec::new();
-        for (entry, live) in record.tables.iter_mut().zip(parent.live_tables()) {
+        let operations = record.tables.iter_mut().zip(parent.live_tables()).map(|(entry, live)| {
             let from = engine.table_path(entry.file.number);
             entry.file.number = engine.ids.next_file_number();
             let to = engine.table_path(entry.file.number);
             links.push(TempFile::new(to.clone(), engine.context.obsolete.clone()));
-            match engine.disk.link(&from, &to).await {
-                Err(DiskError::NotFound { .. }) if live.table.is_err() => {}
-                linked => linked?,
+            async move {
+                yield_now().await;
+                match engine.disk.link(&from, &to).await {
+                    Err(DiskError::NotFound { .. }) if live.table.is_err() => Ok(()),
+                    linked => Ok(linked?),
+                }
             }
-            yield_now().await;
-        }
+        });
+        engine.for_each_file(operations).await?;
         engine.disk.sync_dir(&engine.tables_dir).await?;
         let version = Version::open(engine, record).await?;
         let edit = engine.manifest.edit().await;

@@ -83,8 +83,7 @@ impl<D: Disk> Version<D> {
     ///
     /// A corrupt or missing table stays closed. A lookup in its key range fails, unless a newer run has the key.
     pub(crate) async fn open(engine: &EngineState<D>, record: TreeRecord) -> Result<Version<D>, StorageError> {
-        let mut live_tables = Vec::with_capacity(record.tables.len());
-        for entry in record.tables {
+        let open = |entry: TableEntry| async move {
             let opened = match engine.open_table_lenient(entry.file).await {
                 // Retry once, as for a block, so that a transient read error does not count as corruption.
                 Err(error) if error.is_corruption() => engine.open_table_lenient(entry.file).await,
@@ -95,8 +94,9 @@ impl<D: Disk> Version<D> {
                 Err(error) if error.is_corruption() => (entry, Err(Arc::new(error))),
                 Err(error) => return Err(error),
             };
-            live_tables.push(LiveTable { entry: Arc::new(entry), table });
-        }
+            Ok(LiveTable { entry: Arc::new(entry), table })
+        };
+        let live_tables = engine.for_each_file(record.tables.into_iter().map(open)).await?;
         Ok(Version::of(Some(record.flush_point), live_tables))
     }
 

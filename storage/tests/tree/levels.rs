@@ -47,6 +47,8 @@ fn sequentially_written_keys_are_compressed_too() {
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
+    replica.flush().unwrap();
+    assert!(replica.tree.compactor().full_step_bytes() > 0, "the rewrite needs disk space");
     replica.flush_and_compact_fully();
     assert!(levels(&replica.disk).values().all(|level| *level == 6));
     let bytes: usize =

@@ -240,7 +240,7 @@ impl<D: Disk> Levels<D> {
             Some((cached, due)) if cached == scores => due,
             _ => {
                 let due = version.pick_compaction(&self.compaction_options(engine));
-                let due = due.map(|it| (CompactionKind::of(&it, &version), it.output_bytes_max()));
+                let due = due.map(|it| (CompactionKind::of(&it, &version), version.output_bytes_max(&it, engine)));
                 self.picker.compaction_due.set(Some((scores, due)));
                 due
             }

@@ -78,6 +78,19 @@ fn split_without_faults_fails_no_call_and_sends_no_snapshot() {
 }
 
 #[test]
+fn split_of_many_tables_on_slow_disks_stops_writes_for_less_than_120_disk_operations() {
+    let harness = loaded_harness(4_000);
+    let cluster = &harness.cluster;
+    let shard = harness.serving_shards()[0];
+    cluster.nodes.iter().for_each(|node| node.latency.set_slow((100 * MS, 100 * MS)));
+    let sealed = record_stage(&harness, SplitStage::Sealed);
+    let admin = harness.admin_of(0);
+    cluster.exec.spawn(cluster.exec.new_group(), async move { drop(admin.call(Command::Split(shard)).await) });
+    harness.wait_until("the parent is sealed", || !sealed.borrow().is_empty());
+    assert!(harness.put_with_timeout("k0", 10, 12_000));
+}
+
+#[test]
 fn replica_that_missed_two_splits_catches_up() {
     let harness = Setup::default().start();
     harness.cluster.kill(2, true);
