@@ -28,6 +28,7 @@ use ringkv_core::clock::SteadyClock;
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_storage::wal::{HardState, Record, RecoveredShard, Wal, WalOptions};
 use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
@@ -347,7 +348,7 @@ async fn recover(
         accepts_lost_end: lineage.precedes_recovery(map),
     };
     // If the manifest has lost edits, the orphans hold data. They stay until the WAL has confirmed the manifest.
-    let engine = Engine::open_with_orphans(disk.clone(), dir, engine_options(config, host.random())).await?;
+    let engine = Engine::open_with_orphans(disk.clone(), dir, engine_options(&config.limits, host.random())).await?;
     let trees = engine.shards();
     let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).levels().flushed_index() } else { 0 };
     let wal_dir = format!("{dir}/{WAL_DIR}");
@@ -418,18 +419,29 @@ fn check_map_epoch(config: &StoreConfig, map: &ClusterMap, epoch: u64) -> Result
     Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got })
 }
 
-fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
-    let cache_bytes = config.limits.cache_bytes;
-    let table_bytes = config.limits.table_bytes;
-    let bottommost_compression = config.limits.compression;
+fn engine_options(limits: &StoreLimits, seed: u64) -> EngineOptions {
+    // A table must not grow on its way to the last level, or its compaction would need more space than it expects.
+    let compression = if limits.compression == Compression::None { Compression::None } else { Compression::Lz4 };
     let version_bits = ringkv_wire::version::POSITION_BITS;
     EngineOptions {
-        cache_bytes,
-        table_bytes,
-        bottommost_compression,
+        cache_bytes: limits.cache_bytes,
+        table_bytes: limits.table_bytes,
+        compression,
+        bottommost_compression: limits.compression,
         dense_block_bytes: Some(DENSE_BLOCK_BYTES),
         seed,
         version_bits,
         ..EngineOptions::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_level_is_compressed_if_the_last_one_is_not() {
+        let options = engine_options(&StoreLimits { compression: Compression::None, ..StoreLimits::default() }, 0);
+        assert!((0..=6).all(|level| options.compression_of(level) == Compression::None));
     }
 }
