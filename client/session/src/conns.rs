@@ -17,6 +17,8 @@ use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::limits;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
+const PROGRESS_NS: u64 = 1_500_000_000;
 /// The session starts at most this many connects at a time. Thousands of concurrent handshakes would all time out.
 const CONNECTS_MAX: usize = 128;
 /// A connect counts toward [`CONNECTS_MAX`] only for this long, so that silent stores cannot block the others.
@@ -77,6 +79,11 @@ pub(crate) struct Conn {
 }
 
 impl Conn {
+    /// Returns the time until which the store's last report of progress holds, or 0.
+    pub fn progress_until_ns(&self) -> u64 {
+        self.progress_ns.map_or(0, |at_ns| at_ns + PROGRESS_NS)
+    }
+
     /// Returns the write request or the read request that is being assembled.
     pub fn batch(&mut self, write: bool) -> &mut RequestBatch {
         if write { &mut self.write_batch } else { &mut self.read_batch }
@@ -345,8 +352,12 @@ impl Conns {
     pub fn is_failing(&self, store: StoreId) -> bool {
         let Some(reach) = self.stores.get(&store) else { return false };
         let open = reach.primary.and_then(|key| self.table.get(&key)).is_some_and(|c| c.open);
-        let is_overdue = reach.primary.is_some_and(|key| key.0 < self.first_timely_key);
-        !open && (reach.failures > 0 || is_overdue)
+        !open && (reach.failures > 0 || self.is_overdue(store))
+    }
+
+    /// Returns whether the connect to `store`, which must not have ended, has taken unusually long.
+    pub fn is_overdue(&self, store: StoreId) -> bool {
+        self.stores.get(&store).and_then(|reach| reach.primary).is_some_and(|key| key.0 < self.first_timely_key)
     }
 
     /// Returns whether the handshake with `store` was so slow that its requests get more than the attempt timeout.

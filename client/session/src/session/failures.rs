@@ -11,8 +11,6 @@ use crate::conns::ConnKey;
 use crate::error::{Cause, ConnectionError};
 use ringkv_wire::ids::{Now, StoreId};
 
-/// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
-const PROGRESS_NS: u64 = 1_500_000_000;
 /// The least silence that closes a connection with an eventual increment, whose outcome would be unknown, or one that
 /// has just replaced another, whose store may only be slow. It covers two retransmissions of TCP, or two progress
 /// reports.
@@ -35,7 +33,7 @@ impl FailureHandler<'_> {
             let sent_ns = request.sent_ns;
             let conn = self.conns.table.get(&key);
             let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
-            let reported_ns = conn.and_then(|conn| conn.progress_ns).map_or(0, |at_ns| at_ns + PROGRESS_NS);
+            let reported_ns = conn.map_or(0, |conn| conn.progress_until_ns());
             let extended_ns = receiving.map_or(0, |conn| conn.last_received_ns + attempt_ns).max(reported_ns);
             let expected_bytes = request.received_bytes + (now.boot_ns - sent_ns) / TRICKLE_NS_PER_BYTE;
             let is_trickling =

@@ -46,6 +46,8 @@ pub(crate) struct PendingQuery {
     level: ReadLevel,
     deadline_ns: u64,
     failures: u32,
+    /// The attempts that have timed out.
+    timeouts: u32,
     /// Backoff: the query is not sent before this time.
     ready_ns: u64,
     /// Set for a transaction. Each of its attempts chooses the shard and the payload of `query`.
@@ -54,12 +56,28 @@ pub(crate) struct PendingQuery {
 
 impl PendingQuery {
     fn new(call: CallId, query: Query, level: ReadLevel, deadline_ns: u64) -> PendingQuery {
-        PendingQuery { call, query, stores: None, level, deadline_ns, failures: 0, ready_ns: 0, transaction: None }
+        PendingQuery {
+            call,
+            query,
+            stores: None,
+            level,
+            deadline_ns,
+            failures: 0,
+            timeouts: 0,
+            ready_ns: 0,
+            transaction: None,
+        }
     }
 
     /// Returns the longest time for which the store holds the query on purpose, ms.
     pub fn wait_ms(&self) -> u64 {
         self.query.kind.wait_ms()
+    }
+
+    /// Returns the factor of the attempt timeout. One timeout points to a failed store, and more to a slow one, whose
+    /// replies would otherwise always come too late.
+    pub fn timeout_factor(&self) -> u64 {
+        1 << self.timeouts.saturating_sub(1).min(3)
     }
 }
 
@@ -271,6 +289,7 @@ impl QueryHandler<'_> {
         (sent_ns, store): (u64, StoreId),
         cause: Cause,
     ) {
+        pending.timeouts += u32::from(cause == Cause::TimedOut);
         pending.transaction.iter_mut().for_each(|own| own.maybe_applied = true);
         self.calls.record_attempt(pending.call, 0, cause, pending.transaction.is_some());
         let Some(s) = s else { return self.queries.try_next_store(self.rng, now, pending) };

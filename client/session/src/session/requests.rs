@@ -209,7 +209,8 @@ impl Requests {
         }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         let timeout_ms = config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
-        request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
+        let factor = if let RequestKind::Query(_, pending) = &request.kind { pending.timeout_factor() } else { 1 };
+        request.deadline_ns = now.boot_ns + factor * timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
         request.received_bytes = conn.received_bytes;
         request.place = conn.in_flight.len();

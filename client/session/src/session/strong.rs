@@ -181,10 +181,12 @@ impl ShardState {
         RequestHeader { shard: self.id, generation: self.generation, epoch, deadline_ms, attempt }
     }
 
-    /// Returns the replica after `store` in round-robin order.
+    /// Returns the replica after `store` in round-robin order. During a move, a node may have two replicas. They share
+    /// its faults and name the same leader, so another node comes first.
     pub fn next_replica(&self, store: StoreId) -> StoreId {
         let at = self.replicas.iter().position(|&r| r == store).map_or(0, |at| at + 1);
-        self.replicas.get(at % self.replicas.len().max(1)).copied().unwrap_or(store)
+        let mut following = self.replicas[at..].iter().chain(&self.replicas[..at]).copied();
+        following.clone().find(|it| it.node != store.node).or(following.next()).unwrap_or(store)
     }
 }
 

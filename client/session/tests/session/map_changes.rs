@@ -107,6 +107,27 @@ fn leader_hint_to_an_unknown_node_refreshes_the_map() {
 }
 
 #[test]
+fn retry_leaves_a_node_that_has_two_replicas() {
+    let mut w = World::new(|_| {});
+    w.auto_map_replies = true;
+    let [first, _, last] = w.replicas("key")[..] else { panic!("the shard has 3 replicas") };
+    publish(&mut w, |map| {
+        let epoch = map.epoch;
+        let shard = shard_of_key(map);
+        let store = StoreId { store: 1 - last.store, ..last };
+        shard.replicas[2].role = ReplicaRole::Leaving;
+        shard.replicas.push(ReplicaInfo { store, id: ReplicaId(epoch), role: ReplicaRole::Joining });
+        shard.state = ShardState::Moving;
+        shard.revision = epoch;
+    });
+    let (_, request) = w.send_put();
+    w.reject(&request, Status::NotLeader, Some(last));
+    let request = w.poll_request();
+    w.reject(&request, Status::NotLeader, None);
+    assert_eq!(w.request_after_ms(10).store, first);
+}
+
+#[test]
 fn joining_lost_and_dead_replicas_are_not_tried_first() {
     let mut w = World::new(|_| {});
     w.auto_map_replies = true;

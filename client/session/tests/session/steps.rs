@@ -7,6 +7,7 @@ use ringkv_wire::entry::OpKind;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::ReadResult;
+use ringkv_wire::msg::query::{Query, QueryKind};
 
 #[test]
 fn a_put_goes_to_the_leader_of_its_shard() {
@@ -106,6 +107,29 @@ fn a_redirect_is_followed_with_the_same_token() {
     w.put("key", "11");
     w.poll();
     assert_eq!(w.next_request().store, hint);
+}
+
+#[test]
+fn shard_that_cannot_commit_does_not_keep_another_out_of_the_window() {
+    let mut w = World::ready_with(|config| (config.connections, config.window_bytes) = (1, 1_000));
+    let [stuck, other] = w.keys_with_same_leader();
+    w.put(&stuck, &"v".repeat(2_000));
+    let request = w.poll_request();
+    let call = w.put(&other, "v");
+    w.advance_ms(10);
+    assert!(w.requests.is_empty(), "the window must be full");
+    w.reply(&request, Kind::Progress, &[]);
+    let request = w.poll_request();
+    w.complete_write(&request, call);
+}
+
+#[test]
+fn query_gets_more_time_after_two_timeouts() {
+    let mut w = World::ready();
+    let shard = w.shard("key").id;
+    w.submit(Command::Query(Query { shard, keyspace: KEYSPACE, kind: QueryKind::Scan, payload: Bytes::new() }));
+    w.advance_ms(3_600);
+    assert_eq!(w.requests.iter().filter(|request| request.kind == Kind::Query).count(), 3);
 }
 
 #[test]

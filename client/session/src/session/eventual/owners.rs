@@ -124,10 +124,17 @@ impl EventualBatchHandler<'_> {
         ranked.sort_by_key(|&store| self.conns.is_slow(store));
         let mut wake_ns = u64::MAX;
         let mut should_wait = matches!(route, Route::Any | Route::Others(_));
+        let mut awaits_connect = false;
         for store in ranked {
             let state = self.pool().ensure_connected(now, store);
             let is_promising = state == ConnState::Connecting && !self.has_failed_lately(now, store.node);
             match state {
+                // An unfit owner serves a call that returns to it, and would fail it.
+                ConnState::Open(_)
+                    if awaits_connect && self.eventual.owners.avoided_until_ns(now, shard, store) > 0 =>
+                {
+                    return Choice::Wait(wake_ns);
+                }
                 ConnState::Open(key) => {
                     if *route == Route::Any {
                         self.eventual.owners.coordinators.insert(shard, store);
@@ -135,7 +142,7 @@ impl EventualBatchHandler<'_> {
                     return Choice::Send(store, key);
                 }
                 ConnState::Connecting if is_promising && !self.conns.is_failing(store) => return Choice::Wait(wake_ns),
-                ConnState::Connecting => {}
+                ConnState::Connecting => awaits_connect |= !self.conns.is_overdue(store),
                 ConnState::Down(until_ns) => wake_ns = wake_ns.min(until_ns),
             }
             should_wait |= match route {

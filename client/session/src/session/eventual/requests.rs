@@ -209,11 +209,13 @@ impl EventualBatchHandler<'_> {
         Some(())
     }
 
-    /// Returns whether a request writes to more than a majority of the owners. It depends on the slow ones, whichever
+    /// Returns whether a request needs more than a majority of the owners. It depends on the slow ones, whichever
     /// owner coordinates it, so an early end of its wait gains nothing.
     fn exceeds_majority(&self, shard: ShardId, settings: Settings) -> bool {
-        let Some(map) = self.map.current.as_ref().filter(|_| settings.kind.is_write()) else { return false };
-        let quorum = settings.quorum.or_else(|| map.keyspace_by_id(settings.keyspace)?.eventual?.write_quorum);
+        let Some(map) = &self.map.current else { return false };
+        let setting = map.keyspace_by_id(settings.keyspace).and_then(|keyspace| keyspace.eventual);
+        let default = setting.and_then(|it| if settings.kind.is_write() { it.write_quorum } else { it.read_quorum });
+        let quorum = settings.quorum.or(default);
         quorum.zip(map.eventual_pool(shard)).is_some_and(|(quorum, pool)| quorum > pool.majority())
     }
 

@@ -94,6 +94,7 @@ impl BatchHandler<'_> {
         if key_queue.in_flight >= window || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
             return false;
         }
+        let is_idle = key_queue.in_flight == 0;
         let Some(key) = self.targets().pick_from_pool(now, s, lane) else { return false };
         // Another lane of the shard may have a part in the request already, which must then leave first.
         let has_other_lanes = lane.is_stale() || self.shards[s].stale.iter().any(|reads| reads.keys.in_flight > 0);
@@ -105,7 +106,10 @@ impl BatchHandler<'_> {
         let Some(conn) = self.conns.table.get(&key) else { return false };
         // Keys that join a request being assembled need no window slot and no coalescing delay.
         let joins = if write { conn.write_batch.keys > 0 } else { conn.read_batch.keys > 0 };
-        if !joins && (conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes)) {
+        let is_full = conn.requests > 0 && conn.bytes >= self.config.window_bytes;
+        // The writes of shards that cannot commit may keep the window full for as long as the store reports progress.
+        let may_pass = || is_idle && conn.progress_until_ns() > now.boot_ns && !self.starts_with_large_write(s, lane);
+        if !joins && (conn.requests >= window || (is_full && !may_pass())) {
             return false;
         }
         if !write && self.shards[s].large_value_bytes > 0 {
@@ -125,6 +129,13 @@ impl BatchHandler<'_> {
             self.batch_reads(now, s, lane, key);
         }
         true
+    }
+
+    fn starts_with_large_write(&self, s: usize, lane: Lane) -> bool {
+        let first = self.shards[s].writes.queue.front().filter(|_| lane == Lane::Write);
+        first
+            .and_then(|it| self.calls.operation(it.call, it.index))
+            .is_some_and(|op| op.value.len() > WRITE_BATCH_BYTES)
     }
 
     /// Moves queued writes of shard `s` into the write request that connection `key` is assembling.

@@ -35,6 +35,25 @@ fn via_never_fails_over() {
 }
 
 #[test]
+fn declined_call_waits_briefly_for_a_connect_to_an_owner_that_has_failed_before() {
+    let (mut w, [a, b, c]) = world();
+    w.disconnect_where(|store| store != a);
+    w.down.extend([b, c]);
+    w.start(get("k"));
+    w.refuse_at(a, Status::Starting);
+    w.advance_ms(10);
+    w.serve_at(a);
+    w.advance_ms(60_000);
+    w.unresponsive.extend([b, c]);
+    w.start(get("k"));
+    w.refuse_at(a, Status::Starting);
+    w.advance_ms(10);
+    assert!(w.requests.is_empty(), "the unfit owner would serve a repeated attempt");
+    w.advance_ms(500);
+    w.serve_at(a);
+}
+
+#[test]
 fn silent_owner_is_found_by_a_probe_and_not_used_again() {
     let (mut w, [a, b, _]) = world();
     let read = w.start(get("k"));
