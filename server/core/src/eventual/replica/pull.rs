@@ -11,6 +11,7 @@
 
 use super::Replica;
 use super::objects::{Merged, Origin};
+use crate::commit_time::Timeout;
 use crate::eventual::merkle::leaves_below;
 use crate::eventual::step::{Local, Step};
 use crate::space::Level;
@@ -27,8 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const INTERVAL_NS: u64 = 1_000_000_000;
 /// Mean delay before a pull that could not start or finish is tried again, ns.
 const RETRY_NS: u64 = 200_000_000;
-/// Time to wait for the first reply to a request, ns. It doubles with each attempt.
-const TIMEOUT_NS: u64 = 2_000_000_000;
+/// Time to wait for the first reply to a request. It doubles with each attempt, because the source repeats its reads.
+const TIMEOUT: Timeout = Timeout { min_ms: 2_000, commits: 8 };
 /// Number of attempts of the first request of a pull, and of each later one.
 const BEGIN_ATTEMPTS: u32 = 2;
 const ATTEMPTS: u32 = 4;
@@ -133,7 +134,9 @@ impl<T> Replica<T> {
             return;
         }
         let Some(pull) = &self.puller.current else { return self.begin_pull(cx) };
-        let attempts_max = if pull.summary.is_none() { BEGIN_ATTEMPTS } else { ATTEMPTS };
+        // No other owner can stand in for a leaver, however slow it is.
+        let has_alternative = pull.summary.is_none() && self.leaver_to_relieve() != Some(pull.source);
+        let attempts_max = if has_alternative { BEGIN_ATTEMPTS } else { ATTEMPTS };
         if pull.attempts >= attempts_max || (pull.attempts > 0 && !cx.is_live(pull.source.store)) {
             return self.abandon_pull(cx);
         }
@@ -195,7 +198,7 @@ impl<T> Replica<T> {
 
     fn send_pull_request(&mut self, cx: &mut Step<'_, T>) {
         let Some(pull) = &mut self.puller.current else { return };
-        self.puller.due_ns = cx.now.boot_ns + (TIMEOUT_NS << pull.attempts);
+        self.puller.due_ns = cx.now.boot_ns + (TIMEOUT.ns(cx.commit_time) << pull.attempts);
         pull.attempts += 1;
         // The request contains `seen`, and with it the newest own dot.
         let to = (pull.source, pull.id);

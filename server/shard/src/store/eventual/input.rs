@@ -113,8 +113,12 @@ impl EventualHandler<'_> {
             _ if self.env.failed.is_some() => Status::StoreFailed,
             _ if self.env.is_awaiting_reset() => Status::Starting,
             _ if header.deadline_ms == 0 => Status::Expired,
-            // Each client answers this status by trying another owner, and then stays with that one.
-            Some(_) if self.should_decline(&request) => Status::Starting,
+            // Each client answers these by trying another owner, and then stays with that one. The fitter owner may be
+            // missing from an old map, and the client would then end at an owner that cannot reach a quorum.
+            Some(_) if self.should_decline(&request) => match self.env.map.shard(header.shard) {
+                Some(shard) if header.epoch < shard.revision => Status::Moved,
+                _ => Status::Starting,
+            },
             Some(state) => {
                 let opened_ns = self.net.conns.opened_ns(reply_to.conn);
                 let request = ClientRequest::new(token, request, now, opened_ns, self.env.commit_time);

@@ -144,3 +144,19 @@ fn sound_owners_coordinate_although_both_ends_of_a_move_are_cut_off() {
     assert_eq!(harness.add_sibling(&caller.eventual(harness.keyspace, "key"), "value"), 2);
     assert_eq!(caller.client.stats().retries, 0, "a sound owner must not send its clients to a faulty one");
 }
+
+#[test]
+fn demoted_owners_do_not_send_a_client_with_an_old_map_to_a_former_owner() {
+    let harness = Setup { nodes: 5, replace_after_ms: 1_000, ..Setup::eventual() }.start();
+    let [first, second, former] = harness.owners();
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    harness.isolate(former);
+    harness.wait_until("the owner is replaced", || !harness.is_owner(former) && harness.shard().replicas.len() == 3);
+    for owner in [first, second] {
+        inject(&harness, harness.machine(owner), LastingFault::HungDisk, 2_500);
+        harness.add_sibling(&harness.key("key"), "value");
+        harness.sleep(2_500);
+    }
+    assert_eq!(harness.add_sibling(&caller.eventual(harness.keyspace, "key"), "value"), 2);
+    assert!(caller.client.stats().retries > 0, "a demoted owner must have passed the call on");
+}
