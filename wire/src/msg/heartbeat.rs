@@ -75,6 +75,8 @@ pub struct StoreHeartbeat {
     /// The commit time that the sender has measured with its peers. A store of release 0.3 omits it until its own map
     /// has version 12.
     pub commit_ns: Option<u64>,
+    /// The part of the sender's delay that its disk and CPU cause. It follows `commit_ns`, from version 13 on.
+    pub machine_ns: Option<u64>,
 }
 
 impl StoreHeartbeat {
@@ -88,7 +90,7 @@ impl StoreHeartbeat {
         encode_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
         out.put_u64(self.wall_ms);
         out.put_u64(self.position);
-        self.commit_ns.into_iter().for_each(|ns| out.put_u64(ns));
+        self.commit_ns.into_iter().chain(self.machine_ns).for_each(|ns| out.put_u64(ns));
     }
 
     /// Decodes a heartbeat, which must take up all of `body`.
@@ -113,8 +115,19 @@ impl StoreHeartbeat {
         let wall_ms = r.u64()?;
         let position = r.u64()?;
         let commit_ns = (r.remaining() > 0).then(|| r.u64()).transpose()?;
+        let machine_ns = (r.remaining() > 0).then(|| r.u64()).transpose()?;
         r.finish()?;
         let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };
-        Ok(StoreHeartbeat { sent_ns, echo_ns, wall_ms, position, is_link_stalled, is_behind, state, commit_ns })
+        Ok(StoreHeartbeat {
+            sent_ns,
+            echo_ns,
+            wall_ms,
+            position,
+            is_link_stalled,
+            is_behind,
+            state,
+            commit_ns,
+            machine_ns,
+        })
     }
 }

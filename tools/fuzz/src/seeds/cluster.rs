@@ -133,7 +133,8 @@ pub fn meta() -> Vec<Vec<u8>> {
 pub fn heartbeat() -> Vec<Vec<u8>> {
     let state = StoreState { sync_ns: 3, delay_ns: 4, unable: vec![ShardId::META], ..StoreState::default() };
     let full = StoreHeartbeat {
-        commit_ns: None,
+        commit_ns: Some(7),
+        machine_ns: Some(8),
         position: 4,
         sent_ns: 1,
         echo_ns: 2,

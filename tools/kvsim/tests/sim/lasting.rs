@@ -320,6 +320,17 @@ fn slow_disks_whose_queues_stall_in_turn_keep_their_leaders() {
 }
 
 #[test]
+fn slow_disks_whose_flushes_take_many_seconds_keep_their_leaders() {
+    let harness = start(Setup { limits: StoreLimits { memtable_bytes: 64 << 10, ..setup().limits }, ..setup() });
+    let elections = harness.cluster.checker.elections();
+    let flushes = harness.counter("flushes");
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(600), 200_000));
+    let failed: usize = (0..6).map(|_| failed_puts(&harness, 4_000, 10_000)).sum();
+    assert!(failed > 0 && harness.counter("flushes") > flushes, "the writes must have waited for flushes");
+    assert_eq!(harness.cluster.checker.elections(), elections);
+}
+
+#[test]
 #[ignore = "run by .ci/long scripts"]
 fn idle_cluster_whose_disks_all_hang_keeps_its_leaders_and_is_reported_as_failing() {
     let harness = start(setup());

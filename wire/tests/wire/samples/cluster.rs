@@ -12,8 +12,8 @@ use ringkv_wire::ring::topology::{ClusterMap, NodeState};
 
 pub fn samples() -> Vec<Sample> {
     // Each flag is set by itself, so that an exchange of two flags is noticed.
-    let heartbeats = (0..5).map(|number| heartbeat(number, false));
-    let of_release_0_3 = [heartbeat(0, true), hello_with_time(), map_with_meta_only_node()];
+    let heartbeats = (0..5).map(|number| heartbeat(number, number % 3));
+    let of_release_0_3 = [hello_with_time(), map_with_meta_only_node()];
     heartbeats.chain((0..4).map(greeting)).chain([hello(), map()]).chain(of_release_0_3).collect()
 }
 
@@ -23,7 +23,7 @@ fn flags(count: usize, set: usize) -> String {
 }
 
 /// Returns a heartbeat with the flag and the priority of this `number`.
-fn heartbeat(number: usize, has_commit_time: bool) -> Sample {
+fn heartbeat(number: usize, optional_fields: usize) -> Sample {
     let state = StoreState {
         sync_ns: 3,
         delay_ns: 4,
@@ -43,13 +43,14 @@ fn heartbeat(number: usize, has_commit_time: bool) -> Sample {
         is_link_stalled,
         is_behind,
         state,
-        commit_ns: has_commit_time.then_some(7),
+        commit_ns: (optional_fields > 0).then_some(7),
+        machine_ns: (optional_fields > 1).then_some(8),
     };
     let golden = format!(
         "0100000000000000 0200000000000000 0300000000000000 0400000000000000 {number:02} {} 01000000 05000001
          0500000000000000 0600000000000000 {}",
         flags(5, number),
-        if has_commit_time { "0700000000000000" } else { "" }
+        ["0700000000000000", "0800000000000000"][..optional_fields].join(" ")
     );
     unchecksummed("store heartbeat", &golden, encoded(|out| heartbeat.encode(out)), |b| {
         StoreHeartbeat::decode(b).map(|heartbeat| encoded(|out| heartbeat.encode(out)))

@@ -15,7 +15,7 @@ use ringkv_wire::ids::{MemberId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::heartbeat::StoreState;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The least time without progress after which a commit, an apply or a follower has stalled.
 const STALL_NS_MIN: u64 = 3_000 * MS;
@@ -228,9 +228,11 @@ impl Group {
         view.priority = if is_unable { Priority::Unable } else { monitor.state().priority };
 
         // A better voter should win the next election. An old heartbeat counts too, because the fault may be here.
-        let mut heartbeats = members.voters().filter_map(|member| members.peer(member)?.last_heartbeat());
-        let has_better = heartbeats.any(|heartbeat| heartbeat.state.priority_of(raft.shard()) < view.priority);
-        let campaign_ns = if has_better { CAMPAIGN_DELAY_NS + allowance_ns } else { 0 };
+        let heartbeats = members.voters().filter_map(|member| members.peer(member)?.last_heartbeat());
+        let priorities = heartbeats.map(|heartbeat| heartbeat.state.priority_of(raft.shard()));
+        // Each better priority has its turn, because the best voter may lack the log to win.
+        let better = BTreeSet::from_iter(priorities.filter(|&priority| priority < view.priority));
+        let campaign_ns = better.len() as u64 * (CAMPAIGN_DELAY_NS + allowance_ns);
         debug_assert!(view.priority != Priority::Fit || campaign_ns == 0, "a fit replica must not delay a failover");
         view.delays = Delays { round_trip_ns, sync_ns, campaign_ns };
         self.track_followers(now_ns, raft, CURRENT_NS + allowance_ns, stall_ns);

@@ -110,6 +110,8 @@ fn fitness(state: &StoreState) -> Fitness {
 pub struct Monitor {
     pub(super) peers: BTreeMap<StoreId, Peer>,
     state: StoreState,
+    /// The part of the state's delay that the disk and the CPU cause.
+    machine_ns: u64,
     started_ns: u64,
     ticked_ns: u64,
     ticks: u32,
@@ -154,7 +156,7 @@ impl Monitor {
             self.peers.entry(store).or_default().tick(now_ns);
         }
         let by_speed = self.judge_speed(now_ns, &local);
-        if by_speed != Priority::Fit {
+        if by_speed != Priority::Fit || self.speed.slowness.is_some() {
             self.demotion.renew(now_ns);
         }
         self.is_unlinked = 2 * self.stalled_peers().count() > self.peers.len();
@@ -199,17 +201,12 @@ impl Monitor {
         let sample = self.speed.measure(now_ns, local, self.network_ns(local.node));
         self.state.sync_ns = sample.reported_sync_ns;
         self.state.delay_ns = sample.reported_delay_ns();
+        self.machine_ns = sample.reported_machine_ns();
 
         let peers = Vec::from_iter(self.peers.values().filter_map(Peer::state));
         let elapsed_ns = now_ns.saturating_sub(self.ticked_ns);
         let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
-        let peers_machine_ns = median(self.peers.values().filter_map(|peer| {
-            let state = peer.state()?;
-            let distance_ns = peer.least_round_trip_ns.unwrap_or(0);
-            // A peer counts its quickest link. Among near nodes, that is not the one to a store that lags.
-            let lag_ns = self.speed.round_trip_lag_ns().min(distance_ns);
-            Some(state.delay_ns.saturating_sub(distance_ns + lag_ns).max(state.sync_ns))
-        }));
+        let peers_machine_ns = median(self.peers.values().filter_map(|peer| peer.heartbeat()?.machine_ns));
         let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, peers_machine_ns);
         if is_stalled {
             Priority::Unable
@@ -252,6 +249,7 @@ impl Monitor {
         let ticks = self.ticks;
         let state = &self.state;
         let commit_ns = Some(self.measured_commit_ns());
+        let machine_ns = Some(self.machine_ns);
         self.peers.iter().zip(0..).map(move |((&store, peer), position)| {
             let heartbeat = StoreHeartbeat {
                 sent_ns: ticked_ns,
@@ -262,6 +260,7 @@ impl Monitor {
                 is_behind: behind.contains(&store),
                 state: state.clone(),
                 commit_ns,
+                machine_ns,
             };
             // The peers get their padded probes at different ticks, so that those cause no burst.
             Outgoing { peer: store, heartbeat, probe: peer.probe(ticks.wrapping_add(position)) }
@@ -419,7 +418,9 @@ mod tests {
         let mut monitor = Monitor::new(0);
         run(&mut monitor, 5, 400);
         assert_eq!(monitor.state().priority, Priority::Slow);
-        run(&mut monitor, 25, 10);
+        run(&mut monitor, 5, 10);
+        assert_eq!((monitor.state().priority, monitor.state().is_demoted), (Priority::Fit, true));
+        run(&mut monitor, 20, 10);
         assert!(monitor.is_fit());
     }
 }

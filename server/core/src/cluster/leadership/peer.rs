@@ -45,8 +45,6 @@ pub(super) struct Peer {
     arrived_ns: u64,
     /// The moving average of the round trip on the control link.
     pub round_trip_ns: u64,
-    /// The shortest of those round trips, which no load or fault has lengthened.
-    pub least_round_trip_ns: Option<u64>,
     /// The ticks since each link from the peer has delivered anything.
     control_ticks: u32,
     append_ticks: u32,
@@ -67,10 +65,10 @@ impl Peer {
         if is_echo_of_this_boot {
             let sample_ns = now_ns.saturating_sub(heartbeat.echo_ns).min(SAMPLE_NS_MAX);
             self.round_trip_ns = (3 * self.round_trip_ns + sample_ns) / 4;
-            self.least_round_trip_ns = Some(self.least_round_trip_ns.unwrap_or(sample_ns).min(sample_ns));
         }
         heartbeat.state.sync_ns = heartbeat.state.sync_ns.min(REPORTED_NS_MAX);
         heartbeat.state.delay_ns = heartbeat.state.delay_ns.min(REPORTED_NS_MAX);
+        heartbeat.machine_ns = heartbeat.machine_ns.map(|ns| ns.min(REPORTED_NS_MAX));
         self.last = Some(heartbeat);
         self.arrived_ns = now_ns;
         self.on_link_data(Link::Control, false);

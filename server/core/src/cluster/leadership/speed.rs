@@ -44,6 +44,8 @@ const SUSPECT_NS: u64 = 3_000 * MS;
 /// A very slow network counts from this time on. No single write distorts its measurement, so the time only exceeds the
 /// trip on which the peers report a delay that all stores share.
 const DISTANT_NS: u64 = 1_600 * MS;
+/// A slow store leads as well as others once its delay has been like theirs for this long.
+const RECOVERED_NS: u64 = 1_000 * MS;
 /// For this long, a slow store is held to half of the limit. Without its leaders, it measures less of the same fault.
 const STRICT_NS: u64 = 600_000 * MS;
 /// A write waits for its leader's event loop when it arrives, when it is durable, and when a follower replies.
@@ -67,7 +69,12 @@ pub(super) struct Sample {
 impl Sample {
     /// Returns the delay with which the peers compare their own.
     pub fn reported_delay_ns(&self) -> u64 {
-        self.reported_sync_ns.max(self.reading_ns) + self.cpu_ns + self.network_ns
+        self.reported_machine_ns() + self.network_ns
+    }
+
+    /// Returns the part of that delay that the disk and the CPU cause.
+    pub fn reported_machine_ns(&self) -> u64 {
+        self.reported_sync_ns.max(self.reading_ns) + self.cpu_ns
     }
 
     fn disk_ns(&self) -> u64 {
@@ -101,6 +108,8 @@ pub(super) struct Speed {
     slow_ns: u64,
     /// The time since the store became slow, or 0.
     slow_for_ns: u64,
+    /// The time for which the delay has been far below the limit.
+    fast_ns: u64,
     /// Whether the delay was above the limit at the last tick.
     pub is_delayed: bool,
     /// The cause for which the store became slow, while it is.
@@ -151,7 +160,7 @@ impl Speed {
     }
 
     /// Returns whether the store is slow in comparison with its `peers`. `elapsed_ns` is the time since the last tick,
-    /// and `peers_machine_ns` the median of their delays without the distance to each.
+    /// and `peers_machine_ns` the median of their delays without the network.
     ///
     /// The rule has hysteresis. A counter rises while the delay is above the limit, and falls while it is below. The
     /// store becomes slow when the counter is full, and stays so until it is empty. A single good or bad tick thus
@@ -191,12 +200,10 @@ impl Speed {
         } else if self.slow_ns == 0 {
             self.slowness = None;
         }
-        self.slowness.is_some()
-    }
-
-    /// Returns the most that the store's event loop adds to a peer's round trip. It both reads and answers late.
-    pub fn round_trip_lag_ns(&self) -> u64 {
-        2 * self.lag_ns
+        // The counter empties slowly. Meanwhile, a leader that has become slow must be able to yield to this store.
+        let is_fast = !self.is_delayed && !exceeds(FACTOR * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
+        self.fast_ns = if is_fast { self.fast_ns + elapsed_ns } else { 0 };
+        self.slowness.is_some() && self.fast_ns < RECOVERED_NS
     }
 
     /// Returns whether the store has been delayed for too long to take further work. It may not be slow yet.

@@ -6,7 +6,7 @@ use crate::store::handlers::HealthHandler;
 use crate::store::integrity::Integrity;
 use crate::store::shard_state::TreeWriter;
 use bytes::Bytes;
-use ringkv_core::commit_time::CommitTime;
+use ringkv_core::commit_time::{CommitTime, Timeout};
 use ringkv_core::conditions::{Conditions, Problems};
 use ringkv_core::eventual::Replica;
 use ringkv_core::leadership::{Local, Monitor, Outgoing, Priority, Probe};
@@ -21,14 +21,17 @@ use std::collections::BTreeSet;
 
 /// The time for which the WAL stays extended after its last reason, ns. It covers the gap between two leaders.
 const RETAIN_NS: u64 = 2_000_000_000;
-/// The time for which the memtables may be full before the flushes count as stalled, ns.
-const FLUSH_STALL_NS: u64 = 3_000_000_000;
+/// The time for which the memtables may be full before the flushes count as stalled. A flush takes about 10
+/// disk operations in a row, and slow disks on all nodes are no reason to move a leader.
+const FLUSH_STALL: Timeout = Timeout { min_ms: 3_000, commits: 16 };
 /// The age of a WAL write from which the disk is congested, ns.
 const CONGESTED_AFTER_NS: u64 = 400_000_000;
 /// The time for which optional work then waits, such as flushing idle trees and shrinking the WAL, ns.
 const CONGESTED_FOR_NS: u64 = 15_000_000_000;
 /// The protocol version from which a padded probe on the bulk link also ends a stall of the append link.
 const ONE_PROOF_VERSION: u16 = 13;
+/// The protocol version from which a heartbeat may have [`StoreHeartbeat::machine_ns`].
+const MACHINE_DELAY_VERSION: u16 = 13;
 /// The bytes of the padded probes.
 static PADDING: [u8; PADDED_PROBE_BYTES] = [0; PADDED_PROBE_BYTES];
 
@@ -92,7 +95,7 @@ impl Health {
     }
 
     fn is_flush_stalled(&self) -> bool {
-        self.ticked_ns > self.flushed_ns + FLUSH_STALL_NS
+        self.ticked_ns > self.flushed_ns + FLUSH_STALL.ns(self.monitor.commit_time())
     }
 }
 
@@ -245,7 +248,8 @@ impl HealthHandler<'_> {
         let mut body = Vec::new();
         for Outgoing { peer, heartbeat, probe } in self.health.monitor.heartbeats(now.wall_ms, unable, &behind) {
             body.clear();
-            StoreHeartbeat { position, ..heartbeat }.encode(&mut body);
+            let machine_ns = heartbeat.machine_ns.filter(|_| self.env.map.version >= MACHINE_DELAY_VERSION);
+            StoreHeartbeat { position, machine_ns, ..heartbeat }.encode(&mut body);
             links.send_heartbeat(peer, Link::Control, &body);
             match probe {
                 Some(Probe::Send(bytes)) => {

@@ -194,6 +194,34 @@ fn unequal_distances_are_no_fault_and_do_not_hide_a_starved_cpu() {
 }
 
 #[test]
+fn distant_nodes_that_all_lack_cpu_time_are_healthy() {
+    let harness = start(setup());
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(142), FAULT_MS));
+    (0..3).for_each(|n| harness.restart(n, false));
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::StarvedCpu(130), FAULT_MS));
+    harness.sleep(10_000);
+    for _ in 0..8 {
+        harness.sleep(5_000);
+        assert_eq!(problems(&harness), "healthy");
+    }
+}
+
+#[test]
+fn slow_voter_with_the_newest_log_campaigns_before_an_unable_one() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let [unable, behind, slow] = [0, 1, 2].map(|step| (harness.leader(SHARD) + step) % 3);
+    let node = harness.cluster.nodes[slow].id().expect("the node has joined");
+    harness.admin(admin::Command::EvictLeaders { node, evicted: true });
+    let large_packets = PacketFilter::Above(1_400);
+    inject(&harness, unable, LastingFault::Filter(Direction::To(behind), large_packets), FAULT_MS);
+    assert!(harness.put("k0", 3_000));
+    inject(&harness, unable, LastingFault::Filter(Direction::Both, large_packets), FAULT_MS);
+    let elections = harness.cluster.checker.elections();
+    harness.wait_until("another node leads", || harness.leader(SHARD) != unable);
+    assert!(harness.put("k0", 3_000) && harness.cluster.checker.elections() <= elections + 3);
+}
+
+#[test]
 fn failed_transfer_ends_soon_once_a_slow_network_has_recovered() {
     let harness = Setup { shards: 1, ..setup() }.start();
     let [leader, target, other] = [0, 1, 2].map(|step| (harness.leader(SHARD) + step) % 3);
