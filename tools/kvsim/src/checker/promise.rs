@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 const MS: u64 = 1_000_000;
 /// The time that a cluster has to work around a fault.
-const BOUND_MS: u64 = 5_000;
+pub const BOUND_MS: u64 = 5_000;
 /// The timeout of a promised call. A leader that is only a little slow may serve it.
 const CALL_MS: u64 = 3_000;
 /// The time after which the leaders must also have left the nodes that are only a little slow.

@@ -61,7 +61,13 @@ impl Fault {
             self.sleep_between_ms(0, *self.rng.pick(&[0, 200, 2_000])).await;
             return self.insist(Command::Activate(id)).await;
         }
-        self.wait_until(|| !self.has_replicas(id)).await;
+        while self.has_replicas(id) {
+            // The node that was to take the replicas may have been destroyed.
+            if !self.has_capacity() {
+                self.join().await;
+            }
+            self.cluster().exec.sleep(POLL_NS).await;
+        }
         if self.rng.ratio(1, 4) {
             return self.insist(Command::Activate(id)).await;
         }

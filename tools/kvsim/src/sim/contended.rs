@@ -2,7 +2,9 @@
 //!
 //! Every second seed has slow disks, and every third one a client that abandons its turns.
 
+use super::progress::TURN_MS;
 use super::{MS, Simulation};
+use crate::checker::promise::BOUND_MS;
 use crate::faults::lasting::LastingFault;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::contended::{self, Phase};
@@ -17,7 +19,7 @@ const TASKS_PER_CLIENT: usize = 4;
 const CLOSURES_PER_TASK: usize = 4;
 /// The time for a closure, which may wait for all other tasks before each of its runs.
 const CLOSURE_TIMEOUT_MS: u64 = 50_000;
-/// The time for a plain write: the default timeout of a client.
+/// The time for a plain write: the default timeout of a client, unless abandoned turns take most of it.
 const WRITE_TIMEOUT_MS: u64 = 10_000;
 const SLOW_DISKS_NS: u64 = 10_000 * MS;
 
@@ -30,15 +32,17 @@ impl Simulation {
         for n in (0..cluster.nodes.len()).filter(|&n| cluster.plan.seed % 2 == 1 && cluster.nodes[n].is_up()) {
             exec.spawn(self.harness_group, LastingFault::SlowDisk(30).inject(cluster.clone(), n, slow_until_ns));
         }
-        if cluster.plan.seed.is_multiple_of(3) {
+        let abandoned_turns = if cluster.plan.seed.is_multiple_of(3) { 2 } else { 0 };
+        if abandoned_turns > 0 {
             let hostile = self.new_contender(CLOSURE_TIMEOUT_MS);
             exec.spawn(self.harness_group, async move {
-                contended::abandon_turn(&hostile).await;
-                contended::abandon_turn(&hostile).await;
+                for _ in 0..abandoned_turns {
+                    contended::abandon_turn(&hostile).await;
+                }
             });
         }
         let clients = Vec::from_iter((0..CLIENTS).map(|_| self.new_contender(CLOSURE_TIMEOUT_MS)));
-        let writer = self.new_contender(WRITE_TIMEOUT_MS);
+        let writer = self.new_contender(WRITE_TIMEOUT_MS.max(BOUND_MS + abandoned_turns * TURN_MS));
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
         exec.spawn(self.harness_group, async move {

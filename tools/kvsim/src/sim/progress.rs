@@ -39,7 +39,7 @@ const SLOW_COMMITS: u64 = 20;
 /// On slow links, a call may wait for this many transfers of the largest value.
 const LARGE_TRANSFERS: u64 = 4;
 /// The longest turn that a dead client can leave behind.
-const TURN_MS: u64 = 5_000;
+pub(super) const TURN_MS: u64 = 5_000;
 const POLL_NS: u64 = 100 * MS;
 const SURVEY_INTERVAL_NS: u64 = 1_000 * MS;
 /// The causes that lie in the machine of the named store. A faulty link has two ends, and either may be named.
@@ -232,6 +232,7 @@ impl Phase {
         let cluster = &self.cluster;
         let mut first_terms = BTreeMap::new();
         loop {
+            let earlier_epoch = cluster.map().epoch;
             cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
             if cluster.exec.now_ns() < cluster.checker.promise().rest_ns() {
                 first_terms.clear();
@@ -240,8 +241,12 @@ impl Phase {
             let map = cluster.map();
             for ((shard, revision), term) in self.terms() {
                 let preferred = map.shard(shard).and_then(|info| info.stores().next());
-                let first = *first_terms.entry((shard, revision, preferred)).or_insert(term);
-                if term > first + 1 {
+                let key = (shard, revision, preferred);
+                // A leader that lacks a new map still prefers another store.
+                if map.epoch == earlier_epoch {
+                    first_terms.entry(key).or_insert(term);
+                }
+                if let Some(first) = first_terms.get(&key).filter(|&first| term > first + 1) {
                     return self.report(&format!("the term of {shard} keeps rising, from {first} to {term}"));
                 }
             }
@@ -294,10 +299,33 @@ impl Phase {
         let has_sound_targets = joining.all(|replica| promise.is_sound(replica.store.node));
         let is_free = |id| promise.is_sound(id) && shard.stores().all(|store| store.node != id);
         let has_other_target = map.nodes.iter().any(|node| node.state == NodeState::Active && is_free(node.id));
-        // A target that is only silent gets the time of a restart.
-        let may_redirect = has_other_target && self.cluster.plan.replace_after_ms * MS < MOVE_NS / 2;
-        let is_possible = has_controller && promise.has_majority(map, shard) && (has_sound_targets || may_redirect);
-        shard.state != ShardState::Settled && is_possible && !map.settings.paused
+        // A store that is only silent gets the time of a restart.
+        let may_give_up = self.cluster.plan.replace_after_ms * MS < MOVE_NS / 2;
+        let has_target = has_sound_targets || (has_other_target && may_give_up);
+        // An eventual shard has no log, so its move needs the leaving replica itself.
+        let mut leaving = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leaving);
+        let has_source = map.eventual_pool(shard.id).is_none() || leaving.all(|it| promise.is_sound(it.store.node));
+        let is_possible =
+            has_controller && promise.has_majority(map, shard) && has_target && (has_source || may_give_up);
+        let awaits_slow_disks = self.faults.are_all_disks_slow() && self.awaits_salvage(shard);
+        let is_bounded = !awaits_slow_disks && (has_source || !self.has_narrow_leaver(shard));
+        shard.state != ShardState::Settled && is_possible && is_bounded && !map.settings.paused
+    }
+
+    /// Returns whether a replica leaves `shard` over a narrow link, where each request may queue for seconds.
+    fn has_narrow_leaver(&self, shard: &ShardInfo) -> bool {
+        let leaving = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leaving);
+        let machines = BTreeSet::from_iter(leaving.filter_map(|replica| self.cluster.index_of(replica.store.node)));
+        let faults = self.faults.of_minority();
+        faults.iter().any(|(n, fault)| machines.contains(n) && matches!(fault, LastingFault::NarrowLink(_)))
+    }
+
+    /// Returns whether the new replica of the eventual `shard` waits until the owners have read all of its predecessor
+    /// on the same store.
+    fn awaits_salvage(&self, shard: &ShardInfo) -> bool {
+        let views = self.cluster.views();
+        let owners = views.iter().filter(|view| shard.stores().any(|store| store == view.id));
+        owners.flat_map(|view| &view.eventual.replicas).any(|it| it.shard == shard.id && !it.is_listed)
     }
 
     /// Demands that the status has named each node whose lasting fault makes it stand out.
@@ -331,6 +359,9 @@ impl Phase {
             LastingFault::NarrowLink(_) => false,
             LastingFault::SlowNetwork(_) | LastingFault::PacketLoss(_) => self.has_sound_peers(n, 2),
             LastingFault::SlowDisk(_) | LastingFault::StarvedCpu(_) => self.has_sound_peers(n, 1),
+            // A procedure of the operator may have started the node again.
+            LastingFault::Down => !cluster.nodes[n].is_up(),
+            LastingFault::Paused => !cluster.nodes[n].is_up() || cluster.nodes[n].is_paused.get(),
             _ => true,
         }
     }

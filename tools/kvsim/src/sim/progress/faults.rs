@@ -7,7 +7,7 @@ use crate::sim::disk_space::mixed::has_space;
 use crate::world::cluster::Cluster;
 use crate::world::executor::TaskGroup;
 use crate::world::rng::SimRng;
-use ringkv_shard::handle::ShardView;
+use ringkv_shard::handle::{ShardView, StoreView};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::ring::topology::{ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,9 @@ fn is_intact(cluster: &Cluster, n: usize) -> bool {
     is_member && node.is_up() && !node.is_corrupt() && !cluster.is_exiting(n) && has_space(cluster, n)
 }
 
-/// Returns the nodes with a voter that lacks committed entries while its store transfers a snapshot.
-fn rebuilding_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
+/// Returns the nodes with work whose disk operations grow with its size: a voter fetches a snapshot, or the WAL takes a
+/// value that is larger than a segment.
+fn copying_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     let map = cluster.map();
     let views = cluster.views();
     let is_behind = |own: &ShardView| {
@@ -43,8 +44,11 @@ fn rebuilding_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
         map.shard(own.shard).is_some_and(|shard| shard.replicas.iter().any(is_voter))
             && peers.any(|peer| peer.commit > own.last_index)
     };
-    let rebuilding = views.iter().filter(|view| view.queues.snapshots > 0 && view.shards.iter().any(is_behind));
-    rebuilding.map(|view| view.id.node).collect()
+    let is_rebuilding = |view: &StoreView| view.queues.snapshots > 0 && view.shards.iter().any(is_behind);
+    let plan = &cluster.plan;
+    let is_large = |it: &ShardView| plan.workload.large_values && it.raft_bytes as u64 > plan.limits.segment_bytes;
+    let is_logging = |view: &StoreView| view.queues.wal_batches > 0 && view.shards.iter().any(is_large);
+    views.iter().filter(|view| is_rebuilding(view) || is_logging(view)).map(|view| view.id.node).collect()
 }
 
 impl Faults {
@@ -92,12 +96,11 @@ impl Faults {
         let meta_stores = Vec::from_iter(map.shard(ShardId::META).into_iter().flat_map(ShardInfo::previous));
         let sound_voters = meta_stores.iter().filter(|it| sound.contains_key(&it.store.node) && !map.is_lost(it));
         if 2 * sound_voters.count() <= meta_stores.len() {
-            sound.retain(|&id, node| map.node(id).is_some_and(|info| info.address == node.profile.borrow().address));
+            sound.retain(|&id, node| map.node(id).is_some_and(|info| info.address == node.address()));
         }
-        // Each table of a snapshot needs several disk operations, so no number of commit times bounds a transfer.
         if self.are_all_disks_slow() {
-            let rebuilding = rebuilding_nodes(cluster);
-            sound.retain(|id, _| !rebuilding.contains(id));
+            let copying = copying_nodes(cluster);
+            sound.retain(|id, _| !copying.contains(id));
         }
         sound.into_keys().collect()
     }

@@ -50,7 +50,7 @@ pub struct Node {
     /// The virtual time until which a store may be failed because of an injected disk error.
     pub may_fail_until_ns: Cell<u64>,
     /// Whether the process is paused.
-    pub(super) is_paused: Cell<bool>,
+    pub(crate) is_paused: Cell<bool>,
     /// The IP address and port on which the process listens.
     pub(super) listen: Cell<SocketAddr>,
     /// A name of the machine that never changes.
