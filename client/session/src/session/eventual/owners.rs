@@ -77,6 +77,10 @@ impl Owners {
         self.avoided_nodes.insert(node, now.boot_ns + AVOID_SILENT_NS);
     }
 
+    pub fn trust_node(&mut self, node: NodeId) {
+        self.avoided_nodes.remove(&node);
+    }
+
     pub fn on_success(&mut self, shard: ShardId, store: StoreId) {
         self.avoided_replicas.remove(&(shard, store));
     }

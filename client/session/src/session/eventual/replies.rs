@@ -313,6 +313,10 @@ impl EventualReplyHandler<'_> {
             }
         }
         let majority = || self.map.current.as_ref()?.eventual_pool(*shard).map(|pool| pool.majority());
+        // A node that reaches a majority again must rank above those that have failed since.
+        if reply.copies > 1 && Some(reply.copies) >= majority() {
+            owners.trust_node(store.node);
+        }
         match route {
             // The client collects the quorum of a scan, so one copy is no sign of a partition.
             _ if batch.settings.kind == OpKind::Scan => {}

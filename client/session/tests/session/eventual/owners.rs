@@ -132,6 +132,18 @@ fn node_that_is_cut_off_loses_all_its_shards_at_once() {
 }
 
 #[test]
+fn node_that_reaches_a_majority_again_is_no_longer_avoided() {
+    let (mut w, [a, ..]) = world();
+    w.start(put("k", "1"));
+    let request = w.request_at(a);
+    w.serve(&request, (1, 2));
+    w.start(EventualCall { via: Some(a.node), ..get("k") });
+    w.serve_at(a);
+    w.start(put("k", "2"));
+    w.serve_at(a);
+}
+
+#[test]
 fn inspection_reports_each_store_by_itself() {
     let (mut w, [a, b, c]) = world();
     w.unresponsive.insert(c);
