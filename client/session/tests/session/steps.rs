@@ -128,6 +128,7 @@ fn query_gets_more_time_after_two_timeouts() {
     let mut w = World::ready();
     let shard = w.shard("key").id;
     w.submit(Command::Query(Query { shard, keyspace: KEYSPACE, kind: QueryKind::Scan, payload: Bytes::new() }));
+    w.poll();
     w.advance_ms(3_600);
     assert_eq!(w.requests.iter().filter(|request| request.kind == Kind::Query).count(), 3);
 }

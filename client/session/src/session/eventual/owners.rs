@@ -114,8 +114,9 @@ impl Owners {
 }
 
 impl EventualBatchHandler<'_> {
-    /// Returns the best owner that is connected, and dials the better ones.
-    pub(super) fn choose_owner(&mut self, now: Now, shard: ShardId, route: &Route) -> Choice {
+    /// Returns the best owner that is connected, and dials the better ones. `is_declined` tells whether an owner has
+    /// passed on the next operation.
+    pub(super) fn choose_owner(&mut self, now: Now, shard: ShardId, route: &Route, is_declined: bool) -> Choice {
         let owners = &self.eventual.owners;
         if let (Route::Any, Some(&store)) = (route, owners.coordinators.get(&shard))
             && owners.avoided_until_ns(now, shard, store) == 0
@@ -146,7 +147,7 @@ impl EventualBatchHandler<'_> {
                     return Choice::Send(store, key);
                 }
                 ConnState::Connecting if is_promising && !self.conns.is_failing(store) => return Choice::Wait(wake_ns),
-                ConnState::Connecting => awaits_connect |= !self.conns.is_overdue(store),
+                ConnState::Connecting => awaits_connect |= is_declined && !self.conns.is_overdue(store),
                 ConnState::Down(until_ns) => wake_ns = wake_ns.min(until_ns),
             }
             should_wait |= match route {

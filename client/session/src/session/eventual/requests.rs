@@ -85,7 +85,8 @@ impl EventualBatchHandler<'_> {
         if !queue.may_send() {
             return false;
         }
-        let (store, key) = match self.choose_owner(now, id.0, &id.1) {
+        let is_declined = queue.ops.front().is_some_and(|op| op.declines > 0);
+        let (store, key) = match self.choose_owner(now, id.0, &id.1, is_declined) {
             Choice::Send(store, key) => (store, key),
             Choice::Wait(until_ns) => {
                 self.eventual.wake_at(until_ns);
