@@ -325,7 +325,11 @@ fn slow_disks_whose_flushes_take_many_seconds_keep_their_leaders() {
     let elections = harness.cluster.checker.elections();
     let flushes = harness.counter("flushes");
     (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(600), 200_000));
-    let failed: usize = (0..6).map(|_| failed_puts(&harness, 4_000, 10_000)).sum();
+    let mut failed = 0;
+    for _ in 0..20 {
+        failed += failed_puts(&harness, 4_000, 2_000);
+        assert!(!problems(&harness).contains("flush stalled"), "{}", problems(&harness));
+    }
     assert!(failed > 0 && harness.counter("flushes") > flushes, "the writes must have waited for flushes");
     assert_eq!(harness.cluster.checker.elections(), elections);
 }

@@ -195,12 +195,13 @@ fn unequal_distances_are_no_fault_and_do_not_hide_a_starved_cpu() {
 
 #[test]
 fn distant_nodes_that_all_lack_cpu_time_are_healthy() {
-    let harness = start(setup());
-    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(142), FAULT_MS));
-    (0..3).for_each(|n| harness.restart(n, false));
-    (0..3).for_each(|n| inject(&harness, n, LastingFault::StarvedCpu(130), FAULT_MS));
+    let harness = Setup { nodes: 5, shards: 2, ..setup() }.start();
+    (0..5).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(142), FAULT_MS));
+    (0..5).for_each(|n| inject(&harness, n, LastingFault::StarvedCpu(130), FAULT_MS));
+    harness.sleep(1_000);
+    (0..5).for_each(|n| harness.restart(n, false));
     harness.sleep(10_000);
-    for _ in 0..8 {
+    for _ in 0..12 {
         harness.sleep(5_000);
         assert_eq!(problems(&harness), "healthy");
     }

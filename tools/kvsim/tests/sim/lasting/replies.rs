@@ -150,6 +150,10 @@ fn demoted_owners_do_not_send_a_client_with_an_old_map_to_a_former_owner() {
     let harness = Setup { nodes: 5, replace_after_ms: 1_000, ..Setup::eventual() }.start();
     let [first, second, former] = harness.owners();
     let caller = harness.new_caller(harness.cluster.net.add_machine());
+    // With open connections, the declines arrive before the new map.
+    for owner in [former, second, first] {
+        harness.values(&caller.eventual(harness.keyspace, "key").via(owner));
+    }
     harness.isolate(former);
     harness.wait_until("the owner is replaced", || !harness.is_owner(former) && harness.shard().replicas.len() == 3);
     for owner in [first, second] {
