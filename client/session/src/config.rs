@@ -28,7 +28,8 @@ pub struct SessionConfig {
     pub connections: usize,
     /// Maximum number of requests in flight per connection, 1 to 64.
     pub window_requests: usize,
-    /// Maximum request bytes in flight per connection. The last request admitted may exceed this limit.
+    /// Maximum request bytes in flight per connection. The last request admitted may exceed this limit. So may one
+    /// request of each idle shard while the store reports slow progress, unless it starts with a value above 64 KiB.
     pub window_bytes: usize,
     /// Maximum bytes held by pending calls of up to 16 KiB, counting keys, values and 128 bytes of overhead per key.
     /// Larger calls have their own limit, which is 4 times as high.
