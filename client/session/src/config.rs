@@ -26,10 +26,10 @@ pub struct SessionConfig {
     /// The session uses one connection until the store has `window_requests` requests or more than 1/16 of
     /// `window_bytes` in flight. The byte count includes the expected size of read replies.
     pub connections: usize,
-    /// Maximum number of requests in flight per connection, 1 to 64.
+    /// Maximum number of requests in flight per connection, 1 to 64. While the store reports slow progress, each idle
+    /// shard may exceed this window and the next by one request, unless that starts with a value above 64 KiB.
     pub window_requests: usize,
-    /// Maximum request bytes in flight per connection. The last request admitted may exceed this limit. So may one
-    /// request of each idle shard while the store reports slow progress, unless it starts with a value above 64 KiB.
+    /// Maximum request bytes in flight per connection. The last request admitted may exceed this limit.
     pub window_bytes: usize,
     /// Maximum bytes held by pending calls of up to 16 KiB, counting keys, values and 128 bytes of overhead per key.
     /// Larger calls have their own limit, which is 4 times as high.

@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
 const PROGRESS_NS: u64 = 1_500_000_000;
+/// A larger value always waits for room in the windows.
+const SMALL_VALUE_BYTES_MAX: usize = 64 << 10;
 /// The session starts at most this many connects at a time. Thousands of concurrent handshakes would all time out.
 const CONNECTS_MAX: usize = 128;
 /// A connect counts toward [`CONNECTS_MAX`] only for this long, so that silent stores cannot block the others.
@@ -82,6 +84,12 @@ impl Conn {
     /// Returns the time until which the store's last report of progress holds, or 0.
     pub fn progress_until_ns(&self) -> u64 {
         self.progress_ns.map_or(0, |at_ns| at_ns + PROGRESS_NS)
+    }
+
+    /// Returns whether a shard without requests in flight may exceed the windows, to send a value of `value_bytes`.
+    /// Shards that cannot commit may otherwise keep the windows full for as long as the store reports progress.
+    pub fn admits_idle_shard(&self, now_ns: u64, value_bytes: usize) -> bool {
+        self.progress_until_ns() > now_ns && value_bytes <= SMALL_VALUE_BYTES_MAX
     }
 
     /// Returns the write request or the read request that is being assembled.

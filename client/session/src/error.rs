@@ -60,7 +60,7 @@ pub enum Error {
     /// A read-modify-write has written nothing, because other writes kept changing the key until its timeout.
     #[error(
         "other writes kept changing the keys until the timeout (not applied); retry, or raise the timeout. They wait \
-         only for a token with `write`, so a reader without it should use a snapshot, such as `kvctl scan --snapshot`"
+         only for a token with `write`. A reader needs that, or a snapshot and `read` on the whole cluster"
     )]
     Contended,
     /// Another owner held the lock until the timeout.

@@ -3,29 +3,44 @@
 //! Each request costs the client and the store a system call and a wake-up, which is as much as the cost of dozens of
 //! keys. Sending keys one by one would saturate both CPUs far below their peak throughput. Under load, new keys are
 //! therefore held until the newest request on the connection gets a reply, and are then sent together.
+//!
+//! That wait is limited by the *queueing delay*, by which the round trip exceeds that of an idle connection. It grows
+//! when the client, the store or its disk is the bottleneck, and is 0 for a store that is only distant.
 
-/// Keys are not delayed while fewer than this number are in flight, so a light load sees no added latency.
-const IN_FLIGHT_KEYS_MIN: usize = 8;
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::status::Status;
+
+/// A load is light below this number of keys in flight on the connection, and [`BUSY_REQUESTS_MIN`].
+const BUSY_KEYS_MIN: usize = 8;
+/// The number of the session's requests in flight. With many stores, each connection has only a few keys.
+const BUSY_REQUESTS_MIN: usize = 16;
 /// A shard with at least this number of queued keys sends them without delay.
 const FULL_BATCH_KEYS: usize = 64;
-/// Maximum time that reads are held after the newest request was sent. The store may be distant, or waiting for its
-/// disk.
-const READ_DELAY_MAX_NS: u64 = 250_000;
-/// The same limit for writes. It is about the Raft commit latency of a busy store.
-const WRITE_DELAY_MAX_NS: u64 = 2_000_000;
+/// Keys are held for at most this multiple of the queueing delay after the newest request was sent.
+const HOLD_FACTOR: u64 = 4;
 
 /// Coalescing state for either the reads or the writes of one connection.
 #[derive(Debug)]
 pub(crate) struct Coalescer {
-    max_delay_ns: u64,
+    /// Whether the time in the store counts. For a read it does not, so that a cache miss holds up no other key.
+    counts_store_time: bool,
     /// The ID and send time (ns) of the newest request. Cleared when any part of that request finishes.
     newest: Option<(u64, u64)>,
     in_flight_keys: usize,
+    /// The shortest round trip since the session had only one request in flight.
+    idle_round_trip_ns: u64,
+    queueing_ns: u64,
 }
 
 impl Coalescer {
-    pub const READS: Coalescer = Coalescer { max_delay_ns: READ_DELAY_MAX_NS, newest: None, in_flight_keys: 0 };
-    pub const WRITES: Coalescer = Coalescer { max_delay_ns: WRITE_DELAY_MAX_NS, ..Coalescer::READS };
+    pub const READS: Coalescer = Coalescer { counts_store_time: false, ..Coalescer::WRITES };
+    pub const WRITES: Coalescer = Coalescer {
+        counts_store_time: true,
+        newest: None,
+        in_flight_keys: 0,
+        idle_round_trip_ns: u64::MAX,
+        queueing_ns: 0,
+    };
 
     /// Returns the number of keys that were sent and have no reply yet.
     pub fn in_flight_keys(&self) -> usize {
@@ -44,13 +59,29 @@ impl Coalescer {
         self.newest.take_if(|(newest, _)| *newest == request);
     }
 
-    /// Returns the time until which a shard's `queued` keys should be held, or `None` to send them now.
+    /// Measures the last reply to a request. The session has `other_requests` in flight beside it.
+    pub fn measure(&mut self, round_trip_ns: u64, header: &StatusHeader, other_requests: usize) {
+        if header.status != Status::Ok {
+            return;
+        }
+        let ignored_ns = if self.counts_store_time { 0 } else { u64::from(header.store_us) * 1_000 };
+        let sample_ns = round_trip_ns.saturating_sub(ignored_ns);
+        // A lone request waits for no other, so it shows if the path has become longer.
+        let idle_ns = if other_requests == 0 { sample_ns } else { self.idle_round_trip_ns.min(sample_ns) };
+        self.idle_round_trip_ns = idle_ns;
+        // Only a standing queue counts. One stall, or one wait for a lock, must not hold later keys for long.
+        self.queueing_ns = (sample_ns - idle_ns).min(2 * self.queueing_ns + idle_ns);
+    }
+
+    /// Returns the time until which a shard's `queued` keys should be held, or `None` to send them now. The session has
+    /// `requests` in flight.
     ///
     /// Keys are never held in the poll that sent the newest request, because they can share its system call.
-    pub fn delay_until_ns(&self, now_ns: u64, queued: usize) -> Option<u64> {
+    pub fn delay_until_ns(&self, now_ns: u64, queued: usize, requests: usize) -> Option<u64> {
         let (_, sent_ns) = self.newest?;
-        let until_ns = sent_ns + self.max_delay_ns;
+        let until_ns = sent_ns + HOLD_FACTOR * self.queueing_ns;
         let in_delay = sent_ns < now_ns && now_ns < until_ns;
-        (in_delay && self.in_flight_keys >= IN_FLIGHT_KEYS_MIN && queued < FULL_BATCH_KEYS).then_some(until_ns)
+        let is_busy = self.in_flight_keys >= BUSY_KEYS_MIN || requests >= BUSY_REQUESTS_MIN;
+        (in_delay && is_busy && queued < FULL_BATCH_KEYS).then_some(until_ns)
     }
 }

@@ -131,6 +131,11 @@ impl Requests {
         Requests { table: Slab::new(), timeouts: BTreeSet::new(), scratch: Vec::new() }
     }
 
+    /// Returns the number of requests in flight.
+    pub fn count(&self) -> usize {
+        self.timeouts.len()
+    }
+
     /// Returns the time of the next attempt timeout, or `u64::MAX`.
     pub fn due_ns(&self) -> u64 {
         self.timeouts.first().map_or(u64::MAX, |&(due_ns, _)| due_ns)

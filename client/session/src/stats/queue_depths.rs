@@ -13,8 +13,8 @@ pub struct QueueDepths {
     pub queued_keys: usize,
     /// Connections: at most `connections` per store and driver, plus up to 3 to seeds.
     pub conns: usize,
-    /// Requests in flight on the busiest connection: at most `window_requests`, plus map and status requests.
+    /// Requests in flight on the busiest connection: see `window_requests`. Map and status requests come on top.
     pub requests: usize,
-    /// Request bytes in flight on the busiest connection: at most `window_bytes`, plus one request.
+    /// Request bytes in flight on the busiest connection: see `window_bytes`.
     pub request_bytes: usize,
 }

@@ -17,10 +17,35 @@ fn keys(write: bool, request: &SentRequest) -> usize {
     if write { request.write().1.ops.len() } else { request.read().keys.len() }
 }
 
+/// Returns a session whose requests for `key` have taken these round trips, in µs, while a read of another store waits.
+fn measured(key: &str, round_trips_us: &[u64]) -> World {
+    let mut w = World::ready();
+    let elsewhere = (0..).map(|n| format!("k{n}")).find(|other| w.leader(other) != w.leader(key)).expect("a key");
+    w.get(&elsewhere);
+    let waiting = w.poll_request();
+    for write in [false, true] {
+        for round_trip_us in round_trips_us {
+            let _call = if write { w.put(key, "v") } else { w.get(key) };
+            let request = w.poll_request();
+            w.now.boot_ns += round_trip_us * 1_000;
+            w.accept(&request);
+        }
+    }
+    w.accept(&waiting);
+    w.poll();
+    w.done.clear();
+    w
+}
+
+/// Returns a session that has measured a queueing delay of 100 µs at the leader of `key`.
+fn loaded(key: &str) -> World {
+    measured(key, &[100, 200])
+}
+
 #[test]
 fn keys_coalesce_until_the_newest_request_completes() {
     for write in [false, true] {
-        let w = &mut World::ready();
+        let w = &mut loaded("key");
         let _slow = call(w, write, 20).expect("the first request is not delayed");
         let newest = call(w, write, 64).expect("a full batch is not delayed");
         assert!((0..5).all(|_| call(w, write, 1).is_none()));
@@ -33,7 +58,7 @@ fn keys_coalesce_until_the_newest_request_completes() {
 #[test]
 fn light_load_is_never_delayed() {
     for write in [false, true] {
-        let w = &mut World::ready();
+        let w = &mut loaded("key");
         let mut before = call(w, write, 3).expect("the first request is not delayed");
         for _ in 0..20 {
             let request = call(w, write, 3).expect("a light load is not delayed");
@@ -43,13 +68,21 @@ fn light_load_is_never_delayed() {
 }
 
 #[test]
-fn coalescing_delay_is_bounded() {
-    for (write, max_ms) in [(false, 1), (true, 2)] {
-        let w = &mut World::ready();
-        call(w, write, 20).expect("the first request is not delayed");
-        assert!(call(w, write, 1).is_none());
-        w.advance_ms(max_ms);
-        assert_eq!(keys(write, &w.next_request()), 1);
+fn coalescing_delay_follows_a_standing_queue_and_not_the_distance_or_a_stall() {
+    let standing = [1_000, 9_000, 9_000, 9_000, 9_000];
+    for (round_trips_us, hold_ms) in [(&standing[..], 32), (&[50_000; 3], 0), (&[1_000, 200_000], 4)] {
+        for write in [false, true] {
+            let w = &mut measured("key", round_trips_us);
+            call(w, write, 20).expect("the first request is not delayed");
+            let mut request = call(w, write, 1);
+            let mut held_ms = 0;
+            while request.is_none() {
+                held_ms += 1;
+                w.advance_ms(1);
+                request = w.requests.pop_front();
+            }
+            assert_eq!(held_ms, hold_ms, "{round_trips_us:?}");
+        }
     }
 }
 
@@ -57,7 +90,7 @@ fn coalescing_delay_is_bounded() {
 fn quiet_shard_keys_are_sent_with_a_busy_shard() {
     let [busy, quiet] = World::ready().keys_with_same_leader();
     for (write, polls) in [false, true].into_iter().flat_map(|write| (0..8).map(move |polls| (write, polls))) {
-        let w = &mut World::ready();
+        let w = &mut loaded(&busy);
         // Extra polls advance the RNG, which varies the order in which shards are visited.
         (0..polls).for_each(|_| w.poll());
         for (key, calls, requests) in [(&busy, 20, 1), (&quiet, 1, 1), (&busy, 64, 3)] {
@@ -89,8 +122,8 @@ fn paced_polls_deliver_very_many_results_in_portions_and_in_order() {
 
 #[test]
 fn many_readers_of_one_store_alternate_in_two_requests() {
-    let w = &mut World::ready();
-    let keys = w.keys_with_same_leader();
+    let keys = World::ready().keys_with_same_leader();
+    let w = &mut loaded(&keys[0]);
     let send = |w: &mut World, callers: usize| {
         w.now.boot_ns += 10_000;
         for caller in 0..callers {

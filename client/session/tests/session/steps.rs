@@ -111,16 +111,21 @@ fn a_redirect_is_followed_with_the_same_token() {
 
 #[test]
 fn shard_that_cannot_commit_does_not_keep_another_out_of_the_window() {
-    let mut w = World::ready_with(|config| (config.connections, config.window_bytes) = (1, 1_000));
-    let [stuck, other] = w.keys_with_same_leader();
-    w.put(&stuck, &"v".repeat(2_000));
-    let request = w.poll_request();
-    let call = w.put(&other, "v");
-    w.advance_ms(10);
-    assert!(w.requests.is_empty(), "the window must be full");
-    w.reply(&request, Kind::Progress, &[]);
-    let request = w.poll_request();
-    w.complete_write(&request, call);
+    for windows in [(64, 1_000), (1, 1 << 20)] {
+        let mut w = World::ready_with(|config| {
+            config.connections = 1;
+            (config.window_requests, config.window_bytes) = windows;
+        });
+        let [stuck, other] = w.keys_with_same_leader();
+        w.put(&stuck, &"v".repeat(2_000));
+        let request = w.poll_request();
+        let call = w.put(&other, "v");
+        w.advance_ms(10);
+        assert!(w.requests.is_empty(), "the window must be full");
+        w.reply(&request, Kind::Progress, &[]);
+        let request = w.poll_request();
+        w.complete_write(&request, call);
+    }
 }
 
 #[test]

@@ -153,7 +153,7 @@ pub(super) struct Backoff {
 pub(super) struct Queue {
     /// The waiting operations, in the order of submission.
     pub ops: VecDeque<QueuedOp>,
-    in_flight: usize,
+    pub in_flight: usize,
     in_flight_bytes: usize,
     /// The size per key of the last reply to gets. A get counts with that size in its batch and in the window.
     pub reply_bytes_per_key: usize,

@@ -169,6 +169,10 @@ impl EventualReplyHandler<'_> {
         let RequestKind::Eventual(batch) = kind else { return None };
         let meta = ReplyMeta { header: reply.header, conn, from: Some(store), sent_ns };
         meta.record_latency(self.stats, now, batch.ops.len(), batch.queued_ns);
+        if let Some(conn) = self.conns.table.get_mut(&conn) {
+            let coalescer = if batch.is_write() { &mut conn.writes } else { &mut conn.reads };
+            coalescer.measure(now.boot_ns.saturating_sub(sent_ns), &reply.header, self.requests.count());
+        }
         self.map.observe_epoch(reply.header.epoch, conn);
         self.cancel_probe(conn);
         self.eventual.follow_clocks(self.conns, now, &meta, reply);

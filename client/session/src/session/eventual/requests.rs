@@ -111,12 +111,15 @@ impl EventualBatchHandler<'_> {
     /// Takes the next batch that may leave on connection `key`. If none may, arranges for the end of the wait.
     fn take_ready_batch(&mut self, now: Now, queue: &mut Queue, key: ConnKey) -> Vec<QueuedOp> {
         let Some(conn) = self.conns.table.get(&key) else { return Vec::new() };
-        if conn.queries >= CONN_WINDOW || (conn.bytes > 0 && conn.bytes >= self.config.window_bytes) {
+        let is_full = conn.bytes > 0 && conn.bytes >= self.config.window_bytes;
+        let may_pass = || queue.in_flight == 0 && conn.admits_idle_shard(now.boot_ns, queue.ops[0].bytes);
+        if conn.queries >= CONN_WINDOW || (is_full && !may_pass()) {
             return Vec::new();
         }
         let ready_ns = OpKind::ALL.map(|kind| {
             let coalescer = if kind.is_write() { &conn.writes } else { &conn.reads };
-            coalescer.delay_until_ns(now.boot_ns, queue.ops.len()).unwrap_or(0).max(queue.backoff(kind).ready_ns)
+            let held_until_ns = coalescer.delay_until_ns(now.boot_ns, queue.ops.len(), self.requests.count());
+            held_until_ns.unwrap_or(0).max(queue.backoff(kind).ready_ns)
         });
         let is_confirmed = now.boot_ns < conn.confirmed_until_ns;
         let mut wake_ns = u64::MAX;

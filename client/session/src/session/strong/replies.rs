@@ -36,7 +36,7 @@ impl ReplyHandler<'_> {
         message: Message,
     ) -> Result<(), WireError> {
         for (header, results) in decode_write_reply(message.body)? {
-            let part = self.take_replied_part(message.id, &header, results.len())?;
+            let part = self.take_replied_part(now, message.id, &header, results.len())?;
             self.on_write_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
         }
         Ok(())
@@ -56,7 +56,7 @@ impl ReplyHandler<'_> {
         let keys: usize = parts.iter().map(|(_, results)| results.len() - results.retry_count()).sum();
         let bytes_per_key = bytes.checked_div(keys);
         for (header, results) in parts {
-            let part = self.take_replied_part(message.id, &header, results.len())?;
+            let part = self.take_replied_part(now, message.id, &header, results.len())?;
             if let Some(bytes) = bytes_per_key {
                 self.shards[part.shard].large_value_bytes = if bytes > SMALL_BYTES_MAX { bytes } else { 0 };
             }
@@ -177,9 +177,16 @@ impl ReplyHandler<'_> {
     }
 
     /// Removes from request `id` the part for the shard that `header` names. The last part finishes the request.
-    fn take_replied_part(&mut self, id: u64, header: &StatusHeader, results: usize) -> Result<ShardBatch, WireError> {
+    fn take_replied_part(
+        &mut self,
+        now: Now,
+        id: u64,
+        header: &StatusHeader,
+        results: usize,
+    ) -> Result<ShardBatch, WireError> {
         let unknown_shard = || WireError::InvalidValue { what: "reply shard", got: u64::from(header.shard.0) };
-        let Some(Request { conn, kind: RequestKind::Read(parts) | RequestKind::Write(parts), .. }) =
+        let other_requests = self.requests.count().saturating_sub(1);
+        let Some(Request { conn, sent_ns, kind: RequestKind::Read(parts) | RequestKind::Write(parts), .. }) =
             self.requests.table.get_mut(id)
         else {
             return Err(unknown_shard());
@@ -193,6 +200,9 @@ impl ReplyHandler<'_> {
         if let Some(conn) = self.conns.table.get_mut(conn) {
             let coalescer = if part.lane == Lane::Write { &mut conn.writes } else { &mut conn.reads };
             coalescer.on_finished(id, part.items.len());
+            if last {
+                coalescer.measure(now.boot_ns.saturating_sub(*sent_ns), header, other_requests);
+            }
         }
         if last {
             self.requests.finish(self.conns, id);

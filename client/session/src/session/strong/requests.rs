@@ -106,10 +106,9 @@ impl BatchHandler<'_> {
         let Some(conn) = self.conns.table.get(&key) else { return false };
         // Keys that join a request being assembled need no window slot and no coalescing delay.
         let joins = if write { conn.write_batch.keys > 0 } else { conn.read_batch.keys > 0 };
-        let is_full = conn.requests > 0 && conn.bytes >= self.config.window_bytes;
-        // The writes of shards that cannot commit may keep the window full for as long as the store reports progress.
-        let may_pass = || is_idle && conn.progress_until_ns() > now.boot_ns && !self.starts_with_large_write(s, lane);
-        if !joins && (conn.requests >= window || (is_full && !may_pass())) {
+        let is_full = conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes);
+        let may_pass = || is_idle && conn.admits_idle_shard(now.boot_ns, self.first_value_bytes(s, lane));
+        if !joins && is_full && !may_pass() {
             return false;
         }
         if !write && self.shards[s].large_value_bytes > 0 {
@@ -119,7 +118,8 @@ impl BatchHandler<'_> {
             }
         }
         let coalescer = if write { &conn.writes } else { &conn.reads };
-        if let Some(until_ns) = coalescer.delay_until_ns(now.boot_ns, queued).filter(|_| may_hold && !joins) {
+        let held_until_ns = coalescer.delay_until_ns(now.boot_ns, queued, self.requests.count());
+        if let Some(until_ns) = held_until_ns.filter(|_| may_hold && !joins) {
             self.shards.coalesce_deadline_ns = self.shards.coalesce_deadline_ns.min(until_ns);
             return false;
         }
@@ -131,11 +131,9 @@ impl BatchHandler<'_> {
         true
     }
 
-    fn starts_with_large_write(&self, s: usize, lane: Lane) -> bool {
+    fn first_value_bytes(&self, s: usize, lane: Lane) -> usize {
         let first = self.shards[s].writes.queue.front().filter(|_| lane == Lane::Write);
-        first
-            .and_then(|it| self.calls.operation(it.call, it.index))
-            .is_some_and(|op| op.value.len() > WRITE_BATCH_BYTES)
+        first.and_then(|it| self.calls.operation(it.call, it.index)).map_or(0, |op| op.value.len())
     }
 
     /// Moves queued writes of shard `s` into the write request that connection `key` is assembling.

@@ -108,3 +108,16 @@ fn small_update_overtakes_large_updates_except_those_of_its_key() {
     assert!(sent[..8].contains(&bytes("other")), "{sent:?}");
     assert_eq!(sent[20..], ["k19", "k19"]);
 }
+
+#[test]
+fn strong_shard_that_cannot_commit_does_not_keep_an_eventual_one_out_of_the_window() {
+    let (mut w, [coordinator, ..]) = world();
+    let stuck = (0..).map(|n| format!("k{n}")).find(|key| w.leader(key) == coordinator).expect("a key");
+    w.put(&stuck, &"v".repeat(SessionConfig::default().window_bytes));
+    let request = w.poll_request();
+    w.start(get("k"));
+    assert!(w.requests.is_empty(), "the window must be full");
+    w.reply(&request, Kind::Progress, &[]);
+    w.poll();
+    w.serve_at(coordinator);
+}

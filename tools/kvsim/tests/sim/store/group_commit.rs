@@ -78,22 +78,27 @@ fn light_writes_rarely_survey_idle_replicas() {
     assert!((1..=virtual_ms / 50 + 1).contains(&surveys), "{surveys} surveys per store in {virtual_ms} ms");
 }
 
+const MIX: Load = Load {
+    nodes: 3,
+    stores: 1,
+    shares_core: true,
+    round_trip_us: 100,
+    clients: 1,
+    arrivals: Arrivals::Callers(1_024),
+    reads_percent: 91,
+    duration_ms: 30,
+};
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn calls_to_many_saturated_stores_share_messages() {
+    let report = Load { stores: 4, duration_ms: 100, ..MIX }.run();
+    assert!(report.failed_calls == 0 && report.calls_per_message > 20.0, "{report:?}");
+}
+
 #[test]
 fn modelled_cores_limit_the_rate_and_make_batches_grow() {
-    let run = |callers| {
-        let load = Load {
-            nodes: 3,
-            stores: 1,
-            shares_core: true,
-            round_trip_us: 100,
-            clients: 1,
-            arrivals: Arrivals::Callers(callers),
-            reads_percent: 91,
-            duration_ms: 30,
-        };
-        load.run()
-    };
-    let [lone, many] = [1, 256].map(run);
+    let [lone, many] = [1, 256].map(|callers| Load { arrivals: Arrivals::Callers(callers), ..MIX }.run());
     assert_eq!((lone.failed_calls, many.failed_calls), (0, 0));
     assert!(lone.calls_per_message < 1.1 && many.calls_per_message > 4.0, "{lone:?}, {many:?}");
     let busy_share = many.calls_per_s * many.server_us_per_call / 1e6;
