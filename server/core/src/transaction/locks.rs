@@ -159,6 +159,12 @@ struct KeyOwner<O> {
     mode: Mode,
 }
 
+impl<O> KeyOwner<O> {
+    fn is_writer(&self) -> bool {
+        self.mode == Mode::Exclusive
+    }
+}
+
 #[derive(Clone, Debug)]
 struct RangeOwner<O> {
     owner: O,
@@ -170,6 +176,13 @@ pub(super) enum Mode {
     Shared,
     Exclusive,
     Range,
+}
+
+/// The overlaps that a search needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    All,
+    WithWriter,
 }
 
 /// A lock in a table that has a key in common with a lock of a claim.
@@ -190,7 +203,7 @@ impl<O> Overlap<O> {
     }
 }
 
-/// The owners of one key's locks. The table keeps no empty list.
+/// The owners of one key's locks, the exclusive ones first. The table keeps no empty list.
 type Owners<O> = SmallVec<[KeyOwner<O>; 1]>;
 
 /// An index of claims by key. The claims may conflict with each other.
@@ -215,7 +228,8 @@ impl<O: Copy + Eq> LockTable<O> {
     pub fn insert(&mut self, owner: O, claim: &Claim) {
         for lock in &claim.keys {
             let owners = self.keys.entry(lock.keyspace).or_default().entry(lock.key.clone()).or_default();
-            owners.push(KeyOwner { owner, mode: lock.mode() });
+            let at = if lock.is_exclusive { owners.partition_point(KeyOwner::is_writer) } else { owners.len() };
+            owners.insert(at, KeyOwner { owner, mode: lock.mode() });
         }
         self.ranges.extend(claim.merged_ranges().into_iter().map(|lock| RangeOwner { owner, lock }));
     }
@@ -241,7 +255,7 @@ impl<O: Copy + Eq> LockTable<O> {
     /// Iterates over the owners whose locks conflict with a lock on `key`.
     pub fn conflicts_on(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> impl Iterator<Item = O> {
         let owners = self.keys.get(&keyspace).and_then(|keys| keys.get(key)).into_iter().flatten();
-        let owners = owners.filter(move |it| is_exclusive || it.mode == Mode::Exclusive);
+        let owners = owners.take_while(move |it| is_exclusive || it.is_writer());
         // Ranges have only shared locks, which conflict with no other shared lock.
         let ranges = if is_exclusive { &self.ranges[..] } else { &[] };
         let ranges = ranges.iter().filter(move |it| it.lock.keyspace == keyspace && it.lock.range.contains(key));
@@ -250,23 +264,33 @@ impl<O: Copy + Eq> LockTable<O> {
 
     /// Iterates over the owners whose locks conflict with `claim`. An owner may appear several times.
     pub fn conflicts(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        self.overlaps(claim).filter(Overlap::has_writer).map(|it| it.owner)
+        self.search(claim, Wanted::WithWriter).filter(Overlap::has_writer).map(|it| it.owner)
     }
 
     /// Iterates over the owners of the exclusive locks on the keys and in the ranges of `claim`.
     pub fn writers(&self, claim: &Claim) -> impl Iterator<Item = O> {
-        self.overlaps(claim).filter(|it| it.held == Mode::Exclusive).map(|it| it.owner)
+        self.search(claim, Wanted::WithWriter).filter(|it| it.held == Mode::Exclusive).map(|it| it.owner)
     }
 
     /// Iterates over all locks that have a key in common with `claim`. Each appears at most twice.
     pub fn overlaps(&self, claim: &Claim) -> impl Iterator<Item = Overlap<O>> {
-        let on_keys = claim.keys.iter().flat_map(|lock| {
+        self.search(claim, Wanted::All)
+    }
+
+    /// Like [`LockTable::overlaps`], but may leave out the locks that are not `wanted`.
+    pub fn search(&self, claim: &Claim, wanted: Wanted) -> impl Iterator<Item = Overlap<O>> {
+        let wants_all = wanted == Wanted::All;
+        // Thousands of claims may share a key that they read. Most searches end at a key that they write.
+        let written = claim.keys.iter().filter(|lock| lock.is_exclusive);
+        let read = claim.keys.iter().filter(|lock| !lock.is_exclusive);
+        let on_keys = written.chain(read).flat_map(move |lock| {
             let owners = self.keys.get(&lock.keyspace).and_then(|keys| keys.get(&lock.key)).into_iter().flatten();
+            let owners = owners.take_while(move |it| wants_all || lock.is_exclusive || it.is_writer());
             owners.map(|it| Overlap { owner: it.owner, held: it.mode, asked: lock.mode() })
         });
         let merged = claim.merged_ranges();
         let keys = merged.clone().into_iter().flat_map(|lock| self.keys_in(lock.keyspace, &lock.range));
-        let owners = keys.flat_map(|(_, owners)| owners);
+        let owners = keys.flat_map(move |(_, owners)| owners.iter().take_while(move |it| wants_all || it.is_writer()));
         let in_ranges = owners.map(|it| Overlap { owner: it.owner, held: it.mode, asked: Mode::Range });
         // Most tables have no range, and then need no copy of the keys.
         let exclusive = LazyCell::new(|| Vec::from_iter(claim.keys.iter().filter(|it| it.is_exclusive).cloned()));
@@ -296,9 +320,7 @@ impl<O: Copy + Eq> LockTable<O> {
     /// Iterates over the exclusive locks in `range`, in key order. The range must not be inverted.
     pub fn exclusive_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, O)> {
         let keys = self.keys_in(keyspace, range);
-        keys.flat_map(|(key, owners)| {
-            owners.iter().filter(|it| it.mode == Mode::Exclusive).map(move |it| (key, it.owner))
-        })
+        keys.flat_map(|(key, owners)| owners.iter().filter(|it| it.is_writer()).map(move |it| (key, it.owner)))
     }
 }
 

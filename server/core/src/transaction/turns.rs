@@ -21,7 +21,7 @@
 mod tests;
 
 use super::MS;
-use super::locks::{Claim, ENTRY_BYTES, LockTable, Mode, RANGE_BYTES};
+use super::locks::{Claim, ENTRY_BYTES, LockTable, Mode, RANGE_BYTES, Wanted};
 use super::participant::KEY_WAIT;
 use crate::commit_time::{CommitTime, Timeout};
 use crate::lock_queue::GRACE;
@@ -29,6 +29,7 @@ use crate::share::{Shares, Tenant};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::lock::QueueReply;
 use ringkv_wire::transaction::turn::{Reservation, TurnStep};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// The least time for which a turn may last.
@@ -41,6 +42,9 @@ const WRITE_RETRY: Timeout = Timeout { min_ms: 150, commits: 2 };
 const JOIN: Timeout = Timeout { min_ms: 150, commits: 2 };
 /// The most by which one request advances the places, so that no client can exhaust them.
 const PLACE_STEP_MAX: u64 = 1 << 24;
+/// The locks that one call of [`Turns::advance`] examines before it stops, which takes a few milliseconds. Each waiter
+/// may meet the locks of all others.
+const EXAMINED_LOCKS_MAX: usize = 50_000;
 
 /// The answer to a request for a turn.
 #[derive(Debug)]
@@ -175,6 +179,8 @@ pub struct Turns<W> {
     /// The claims of the holders and of the pauses.
     active: LockTable<u64>,
     pending: BTreeMap<u64, Pending<W>>,
+    /// The requests that the present pass over `pending` has not reached, the next one last.
+    unexamined: Vec<u64>,
     answers: Vec<TurnAnswer<W>>,
     last_id: u64,
     last_place: u64,
@@ -192,6 +198,7 @@ impl<W> Turns<W> {
             queued: LockTable::default(),
             active: LockTable::default(),
             pending: BTreeMap::new(),
+            unexamined: Vec::new(),
             answers: Vec::new(),
             last_id: 0,
             last_place: 0,
@@ -380,7 +387,8 @@ impl<W> Turns<W> {
 
     /// Iterates over the turns for which the keys of `claim` must wait.
     pub(super) fn delaying(&self, writer: Writer, claim: &Claim) -> impl Iterator<Item = u64> {
-        let on_keys = self.active.overlaps(claim).filter(|it| it.has_writer() && it.asked != Mode::Range);
+        let overlaps = self.active.search(claim, Wanted::WithWriter);
+        let on_keys = overlaps.filter(|it| it.has_writer() && it.asked != Mode::Range);
         on_keys.map(|it| it.owner).filter(move |&id| self.delays(id, writer))
     }
 
@@ -397,10 +405,12 @@ impl<W> Turns<W> {
         }
     }
 
-    /// Returns a holder, a pause or an earlier waiter for which `turn` must wait.
-    fn obstacle(&self, now_ns: u64, turn: &Turn) -> Option<u64> {
+    /// Returns a holder, a pause or an earlier waiter for which `turn` must wait. Adds its work to `examined_locks`.
+    fn obstacle(&self, now_ns: u64, turn: &Turn, examined_locks: &mut usize) -> Option<u64> {
         let mut are_readers_paused = false;
+        *examined_locks += turn.bytes / ENTRY_BYTES;
         for overlap in self.active.overlaps(&turn.claim).chain(self.queued.overlaps(&turn.claim)) {
+            *examined_locks += 1;
             let other = &self.turns[&overlap.owner];
             let excludes = overlap.is_conflict() || turn.is_alone || other.is_alone;
             let must_wait = match other.stage {
@@ -429,25 +439,34 @@ impl<W> Turns<W> {
     }
 
     /// Begins the turns that are due, and returns the answers. All admitted plain writes must be in the log, at
-    /// `last_index` or earlier.
+    /// `last_index` or earlier. A long pass continues in the next call, which is then due at once.
     pub(super) fn advance(&mut self, now_ns: u64, last_index: u64, writes: &impl Writes) -> Vec<TurnAnswer<W>> {
-        let mut ids = Vec::from_iter(self.pending.keys().copied());
-        ids.sort_by_cached_key(|id| self.turns[id].place);
-        for id in ids {
+        self.unexamined.retain(|id| self.pending.contains_key(id));
+        if self.unexamined.is_empty() {
+            self.unexamined.extend(self.pending.keys());
+            self.unexamined.sort_by_cached_key(|id| Reverse((self.turns[id].place, *id)));
+        }
+        let mut examined_locks = 0;
+        while examined_locks < EXAMINED_LOCKS_MAX
+            && let Some(id) = self.unexamined.pop()
+        {
             if self.turns[&id].lease().is_none() {
-                self.advance_waiter(now_ns, id, writes);
+                self.advance_waiter(now_ns, id, writes, &mut examined_locks);
             }
             self.advance_holder(now_ns, id, last_index, writes);
+        }
+        if !self.unexamined.is_empty() {
+            self.due_ns = now_ns;
         }
         self.check_indexes();
         std::mem::take(&mut self.answers)
     }
 
-    fn advance_waiter(&mut self, now_ns: u64, id: u64, writes: &impl Writes) {
+    fn advance_waiter(&mut self, now_ns: u64, id: u64, writes: &impl Writes, examined_locks: &mut usize) {
         let Pending { step, until_ns, .. } = self.pending[&id];
         let turn = &self.turns[&id];
         assert!(matches!(turn.stage, Stage::Queued), "only a waiter can get a lease");
-        let obstacle = self.obstacle(now_ns, turn);
+        let obstacle = self.obstacle(now_ns, turn, examined_locks);
         // A delayed part still needs its other shards, which the same client could take first.
         if obstacle.is_some() || writes.has_delayed_part(&turn.claim) {
             // A waiting writer counts as a delayed write, or a series of readers could keep it out.

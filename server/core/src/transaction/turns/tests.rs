@@ -1,6 +1,7 @@
 //! The order of turns, and the bounds on clients that misuse them.
 
 use super::*;
+use crate::transaction::KeyLock;
 use bytes::Bytes;
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::transaction::turn::{KEYS_MAX, RANGES_MAX};
@@ -126,4 +127,27 @@ fn largest_turns_meet_each_lock_once() {
     assert!(turns.active.conflicts(&claim).take(limit).count() < limit);
     assert!(turns.active.writers(&claim).take(limit).count() < limit);
     assert!((1..limit).contains(&turns.delaying(PUT, &claim).take(limit).count()));
+}
+
+#[test]
+fn many_turns_that_share_many_keys_are_examined_in_bounded_steps() {
+    // Writers of one key queue behind each other, which a single call finds. All readers get their turns.
+    for (writes, granted, calls) in [(true, 1, 1..2), (false, 100, 5..100)] {
+        let mut keys = Vec::from_iter((0..60).map(|number| (Bytes::from(format!("k{number}")), false)));
+        keys.push(("z".into(), writes));
+        let turns = &mut Turns::new();
+        for owner in 0..100 {
+            let asked = Reservation { keys: keys.clone(), ..reservation(owner, writes) };
+            turns.request(0, Requester { tenant: Tenant::CLUSTER, conn: 0 }, KEYSPACE, &asked, ());
+        }
+        let mut batches = Vec::new();
+        while batches.is_empty() || turns.due_ns == 0 {
+            turns.expire(0);
+            batches.push(turns.advance(0, 0, &NoWrites));
+        }
+        assert!(calls.contains(&batches.len()), "{} calls", batches.len());
+        assert_eq!(batches.iter().flatten().filter(|answer| answer.reply.may_proceed).count(), granted);
+        let claim = Claim::of_keys(keys.into_iter().take(60).map(|(key, _)| KeyLock::shared(KEYSPACE, key)));
+        assert_eq!(turns.active.search(&claim, Wanted::WithWriter).count(), 0);
+    }
 }

@@ -7,6 +7,8 @@ use kvsim::world::cluster::KEYSPACE;
 use ringkv_session::{Call, Command as SessionCommand, Completion, ReadLevel};
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::transaction::validation::{Observation, encode_request};
 
 const KEYS: usize = 1_024;
 
@@ -32,7 +34,7 @@ fn compare_and_set((key, version): (Bytes, u64)) -> SessionCommand {
 }
 
 #[test]
-fn read_with_one_miss_looks_up_the_other_keys_once() {
+fn read_or_validation_looks_up_only_its_misses_again_and_each_once() {
     let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..StoreLimits::default() };
     let harness = Setup { limits, ..Setup::static_map() }.start();
     let mut keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
@@ -53,6 +55,11 @@ fn read_with_one_miss_looks_up_the_other_keys_once() {
         ["reads", "reads_from_disk", "lookups_repeated"].map(|name| harness.cluster.running_counter(name)),
         [20, 1, 1]
     );
+
+    let payload = encode_request(&vec![(keys[200].clone(), Observation::Version(versions[200])); 1_000]);
+    let query = Query { shard: SHARD, keyspace: KEYSPACE, kind: QueryKind::Validate, payload };
+    call_all(&harness, vec![SessionCommand::Query(query)]);
+    assert_eq!(["validations", "lookups_repeated"].map(|name| harness.cluster.running_counter(name)), [1, 2]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use crate::store::consensus::transactions::TaskKind;
 use crate::store::handlers::QueryHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
+use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringkv_storage::tree::{Lookup, LookupKey};
 use ringkv_wire::msg::client::StatusHeader;
@@ -42,7 +43,7 @@ impl QueryHandler<'_> {
                 && !matches!(*observation, Observation::AbsentAt(index) if may_have_existed(index))
         });
         let mut observed = keys.iter();
-        let mut uncached = Vec::new();
+        let mut uncached: Vec<&(Bytes, Observation)> = Vec::new();
         state.tree.reader().multi_get_cached(lookups.iter().copied(), |found| match (found, observed.next()) {
             (Lookup::Found { version, expiry_ms, .. }, Some(it)) => {
                 holds &= is_unchanged(it.1, Some((version, expiry_ms)), now_ms)
@@ -56,6 +57,10 @@ impl QueryHandler<'_> {
         if !self.consensus.transactions.task_bytes.admits(query.keyspace, self.env.buffer_bytes() / 4) {
             return self.answer_validation(reply_to, header, Err(Status::Busy));
         }
+        // Each get copies its value, and does not yield once the block is cached. A key must therefore not repeat.
+        uncached.sort_by_key(|(key, _)| key);
+        uncached.dedup();
+        self.counters.lookups_repeated += uncached.len() as u64;
         let gets = Vec::from_iter(uncached.into_iter().map(|(key, it)| (state.tree.get(query.keyspace, key), *it)));
         let bytes = bytes + size_of_val(&gets[..]);
         let task = async move {
