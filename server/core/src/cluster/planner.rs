@@ -96,10 +96,10 @@ pub enum Obstacle {
     },
     /// Nodes stay above the high watermark, because their replicas fit nowhere else.
     #[error(
-        "the disks of {} nodes, such as {}, are above the high watermark, and no other node can take their replicas; \
+        "the disk of {} is above the high watermark ({} in all), and no other node can take its replicas; \
          add a node, enlarge the disks, or see `kvctl disk` for what fills them",
-        nodes.len(),
-        nodes[0]
+        nodes[0],
+        nodes.len()
     )]
     AboveWatermark {
         /// The nodes, at least one.

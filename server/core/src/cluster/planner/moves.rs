@@ -161,8 +161,10 @@ impl<'a> Diff<'a> {
         let nodes = self.target.nodes;
         let wanted = usize::from(self.target.pool.replicas);
         if self.size() > wanted {
-            // Removing the replicas that cannot vote first keeps the majority alive.
-            let order = |(_, replica): &(usize, &Replica)| (nodes.is_live(replica), self.reason_to_leave(replica));
+            // Removing the replicas that cannot vote first keeps the majority alive. A closed node may not vote either.
+            let is_sound = |replica| nodes.host(replica).is_some_and(|node| !nodes.list[node].closed);
+            let order =
+                |&(_, replica): &(usize, _)| (nodes.is_live(replica), is_sound(replica), self.reason_to_leave(replica));
             let (from, replica) = self.leaving.iter().enumerate().min_by_key(order)?;
             return Some(Step {
                 reason: self.reason_to_leave(replica).min(Reason::Surplus),

@@ -296,7 +296,7 @@ impl<'a> Target<'a> {
     }
 
     /// Drops members until the shard obeys the rack limit and the replica count. A member that is down goes first, then
-    /// one that lacks disk space, and then the member on the fullest store.
+    /// a closed one, one that lacks disk space, and the member on the fullest store.
     fn trim(&mut self, shard: usize) {
         loop {
             let entry = &self.shards[shard];
@@ -308,7 +308,7 @@ impl<'a> Target<'a> {
                 let on_store = entry.store_on(node).map_or(0, |store| self.store_load(node, store));
                 let store_level = fullness(on_store * usize::from(info.stores), info.total_weight());
                 let lacks_space = !self.has_room(node, 0, Watermark::High);
-                (crowded(node), info.down, lacks_space, store_level, self.level(node))
+                (crowded(node), info.down, info.closed, lacks_space, store_level, self.level(node))
             };
             let candidates = entry.members.iter().copied().filter(|&node| surplus || crowded(node));
             let Some(node) = candidates.max_by_key(urgency) else { return };
