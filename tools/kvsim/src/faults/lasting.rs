@@ -61,6 +61,8 @@ pub enum LastingFault {
     SlowLink(usize, u64),
     /// The links lose this percentage of the packets in each direction.
     PacketLoss(u64),
+    /// The same, for only the transmissions that fill a packet.
+    LargePacketLoss(u64),
     /// The network interface carries this many kbit/s in each direction, also for the clients.
     NarrowLink(u64),
 }
@@ -196,8 +198,9 @@ impl LastingFault {
                 let slow = LinkQuality { delay_ns: (ms * MS * 9 / 10, ms * MS), stalls_per_10k: 0, ..cluster.plan.lan };
                 links(Direction::Both).for_each(|(from, to)| net.set_quality(from, to, is_on.then_some(slow)));
             }
-            LastingFault::PacketLoss(loss_percent) => {
-                let lossy = LinkQuality { loss_percent, ..cluster.plan.lan };
+            LastingFault::PacketLoss(loss_percent) | LastingFault::LargePacketLoss(loss_percent) => {
+                let lost_bytes_min = if matches!(self, LastingFault::PacketLoss(_)) { 0 } else { 1_400 };
+                let lossy = LinkQuality { loss_percent, lost_bytes_min, ..cluster.plan.lan };
                 links(Direction::Both).for_each(|(from, to)| net.set_quality(from, to, is_on.then_some(lossy)));
             }
             LastingFault::NarrowLink(kbit_per_s) => net.set_narrow(node.machine, is_on.then_some(125 * kbit_per_s)),

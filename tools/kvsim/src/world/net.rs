@@ -70,6 +70,8 @@ pub struct LinkQuality {
     pub stall_ns: (u64, u64),
     /// The percentage of the packets that are lost. A connection retransmits them with exponential backoff.
     pub loss_percent: u64,
+    /// Smaller transmissions than this are spared that loss.
+    pub lost_bytes_min: usize,
     /// Bandwidth in bytes per second.
     pub bytes_per_s: u64,
     /// Number of sends per 10,000 that arrive with one corrupted byte, as if TCP's checksum had missed it.
@@ -83,6 +85,7 @@ impl LinkQuality {
         stalls_per_10k: 2,
         stall_ns: (5_000_000, 250_000_000),
         loss_percent: 0,
+        lost_bytes_min: 0,
         bytes_per_s: 1_000_000_000,
         corruptions_per_10k: 0,
     };

@@ -35,6 +35,8 @@ pub struct Local {
     pub priority: Priority,
     /// Whether the store has no space for writes that add data.
     pub is_low_on_space: bool,
+    /// Whether the store has no space for a new replica.
+    pub lacks_spare_space: bool,
 }
 
 /// What a store sends to one peer at a tick.
@@ -119,6 +121,8 @@ pub struct Monitor {
     demotion: Demotion,
     /// Whether the links to most peers have stalled.
     pub(super) is_unlinked: bool,
+    /// Whether the store has been low on space, and has had none to spare since.
+    awaits_space: bool,
     /// The time since which the disk has kept the replicas behind their leaders.
     impaired_since_ns: Option<u64>,
 }
@@ -171,7 +175,9 @@ impl Monitor {
         }
         self.state.priority = by_speed.max(local.priority);
         self.state.is_low_on_space = local.is_low_on_space;
-        self.state.is_demoted = now_ns < self.demotion.end_ns.max(self.demotion.held_until_ns);
+        // On a nearly full disk, the next compaction would drive the leaders away again.
+        self.awaits_space = local.lacks_spare_space && (self.awaits_space || local.priority == Priority::LowSpace);
+        self.state.is_demoted = now_ns < self.demotion.end_ns.max(self.demotion.held_until_ns) || self.awaits_space;
         debug_assert!(by_speed == Priority::Fit || self.state.is_demoted, "no leader may return to a slow store");
         self.track_impairment(now_ns);
         self.ticked_ns = now_ns;
@@ -250,7 +256,7 @@ impl Monitor {
         let state = &self.state;
         let commit_ns = Some(self.measured_commit_ns());
         let machine_ns = Some(self.machine_ns);
-        self.peers.iter().zip(0..).map(move |((&store, peer), position)| {
+        self.peers.iter().map(move |(&store, peer)| {
             let heartbeat = StoreHeartbeat {
                 sent_ns: ticked_ns,
                 wall_ms,
@@ -263,7 +269,8 @@ impl Monitor {
                 machine_ns,
             };
             // The peers get their padded probes at different ticks, so that those cause no burst.
-            Outgoing { peer: store, heartbeat, probe: peer.probe(ticks.wrapping_add(position)) }
+            let offset = store.node.0.wrapping_add(store.store.into());
+            Outgoing { peer: store, heartbeat, probe: peer.probe(ticks.wrapping_add(offset)) }
         })
     }
 
@@ -411,6 +418,17 @@ mod tests {
         assert_eq!(monitor.state().priority, Priority::Slow);
         run(&mut monitor, 150, 45);
         assert!(monitor.is_fit());
+    }
+
+    #[test]
+    fn leaders_return_to_a_disk_that_was_full_only_once_it_has_space_to_spare() {
+        let mut monitor = Monitor::new(0);
+        let states = [(Priority::Fit, true), (Priority::LowSpace, true), (Priority::Fit, true), (Priority::Fit, false)];
+        let is_fit = states.map(|(priority, lacks_spare_space)| {
+            monitor.tick(1, &BTreeSet::new(), Local { priority, lacks_spare_space, ..Local::default() });
+            monitor.is_fit()
+        });
+        assert_eq!(is_fit, [true, false, false, true]);
     }
 
     #[test]

@@ -5,10 +5,13 @@
 //! order, so nothing arrives behind data that is stuck. The *receiver* notices the silence, and reports it in its
 //! heartbeats. Any byte counts, so a large transfer on a slow link is no stall.
 //!
-//! A new connection on such a path would seem to work again. A stall therefore ends only after a fully padded probe has
+//! A link that loses only some large packets rarely stalls, and the small heartbeats pass it at once. The receiver
+//! therefore counts the heartbeats that overtake a probe. That delay is added to the round trip at both ends.
+//!
+//! With a wrong MTU, a new connection seems to work again. A stall therefore ends only after a fully padded probe has
 //! passed. The control and append links are never padded: if all paths have that fault, they keep small calls alive.
 
-use super::SAMPLE_NS_MAX;
+use super::{MS, SAMPLE_NS_MAX};
 use ringkv_wire::hello::Link;
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat, StoreState};
 
@@ -16,6 +19,8 @@ use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat, StoreState
 const SILENT_TICKS: u32 = 12;
 /// The ticks between two probes of the append and bulk links.
 const PROBE_TICKS: u32 = 4;
+/// The average time between two ticks.
+const TICK_NS: u64 = 120 * MS;
 /// The ticks between two probes that fill an Ethernet packet. A wrong MTU is then found within about 2 s.
 const PACKET_PROBE_TICKS: u32 = 2 * PROBE_TICKS;
 /// The size of those probes. It keeps the traffic of an idle link near that of its heartbeats.
@@ -49,6 +54,10 @@ pub(super) struct Peer {
     control_ticks: u32,
     append_ticks: u32,
     bulk_ticks: u32,
+    /// The heartbeats since the append and the bulk link have delivered anything, or `None` before their first bytes.
+    overtaking_heartbeats: [Option<u32>; 2],
+    /// The decaying maximum of the time by which those links were later than the control link.
+    late_ns: u64,
     /// Whether the links have yet to deliver a fully padded probe after a stall.
     is_unproven: bool,
     /// The ticks for which the peer has reported a stalled link.
@@ -63,7 +72,7 @@ impl Peer {
         // Clock drift can put an echo a little into the future. Any other one is from before a restart.
         let is_echo_of_this_boot = (started_ns + 1..now_ns + SAMPLE_NS_MAX).contains(&heartbeat.echo_ns);
         if is_echo_of_this_boot {
-            let sample_ns = now_ns.saturating_sub(heartbeat.echo_ns).min(SAMPLE_NS_MAX);
+            let sample_ns = (now_ns.saturating_sub(heartbeat.echo_ns) + self.late_ns).min(SAMPLE_NS_MAX);
             self.round_trip_ns = (3 * self.round_trip_ns + sample_ns) / 4;
         }
         heartbeat.state.sync_ns = heartbeat.state.sync_ns.min(REPORTED_NS_MAX);
@@ -71,14 +80,21 @@ impl Peer {
         heartbeat.machine_ns = heartbeat.machine_ns.map(|ns| ns.min(REPORTED_NS_MAX));
         self.last = Some(heartbeat);
         self.arrived_ns = now_ns;
+        self.overtaking_heartbeats.iter_mut().flatten().for_each(|count| *count = count.saturating_add(1));
         self.on_link_data(Link::Control, false);
     }
 
     /// Records that `link` has delivered bytes. `is_proof` tells whether they end a stall.
     pub fn on_link_data(&mut self, link: Link, is_proof: bool) {
         match link {
-            Link::Append => self.append_ticks = 0,
-            Link::Bulk => self.bulk_ticks = 0,
+            Link::Append => {
+                self.append_ticks = 0;
+                self.overtaking_heartbeats[0] = Some(0);
+            }
+            Link::Bulk => {
+                self.bulk_ticks = 0;
+                self.overtaking_heartbeats[1] = Some(0);
+            }
             _ => self.control_ticks = 0,
         }
         // The links share a path, so a large packet on one of them is a proof for all that deliver.
@@ -99,6 +115,15 @@ impl Peer {
         let reports_stall = self.heartbeat().is_some_and(|heartbeat| heartbeat.is_link_stalled);
         self.stalled_ticks = if reports_stall { self.stalled_ticks.saturating_add(1) } else { 0 };
         self.stalled_since_ns = self.is_stalled().then(|| self.stalled_since_ns.unwrap_or(now_ns));
+        self.late_ns = (self.late_ns / 16 * 15).max(self.present_late_ns());
+    }
+
+    /// Returns the time for which a probe is overdue. A stalled link has no delay, which would lengthen the timeouts.
+    fn present_late_ns(&self) -> u64 {
+        let heartbeats = self.overtaking_heartbeats.into_iter().flatten().max().filter(|_| !self.is_unproven);
+        // The heartbeat that leaves together with a probe may arrive on either side of it.
+        let late_ticks = heartbeats.unwrap_or(0).saturating_sub(PROBE_TICKS + 1);
+        u64::from(late_ticks.min(SILENT_TICKS)) * TICK_NS
     }
 
     /// Returns the echo for a heartbeat at this tick, or 0 unless the peer was heard since the previous one.
@@ -107,7 +132,7 @@ impl Peer {
         // The wait for this tick is no part of the round trip.
         let held_ns = now_ns.saturating_sub(self.arrived_ns);
         match &self.last {
-            Some(last) if is_fresh => last.sent_ns.wrapping_add(held_ns),
+            Some(last) if is_fresh => last.sent_ns.wrapping_add(held_ns).saturating_sub(self.late_ns),
             _ => 0,
         }
     }
@@ -117,10 +142,10 @@ impl Peer {
         match self.stalled_ticks {
             0 if ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
             0 if ticks.is_multiple_of(PACKET_PROBE_TICKS) => Some(Probe::Send(PACKET_PROBE_BYTES)),
-            0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Send(0)),
-            stalled if stalled.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),
+            stalled @ 1.. if stalled.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),
             // A padded probe directly follows the first report, and each reconnect.
-            stalled => (stalled % PROBE_TICKS == 1).then_some(Probe::Send(PADDED_PROBE_BYTES)),
+            stalled if stalled % PROBE_TICKS == 1 => Some(Probe::Send(PADDED_PROBE_BYTES)),
+            _ => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Send(0)),
         }
     }
 

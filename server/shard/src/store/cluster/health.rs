@@ -184,6 +184,7 @@ impl HealthHandler<'_> {
             node: self.env.config.id.node,
             priority: self.store_priority(),
             is_low_on_space: self.wal.is_low_on_space(),
+            lacks_spare_space: self.wal.disk_room().spare_bytes == 0,
         };
         // The optional work also frees space, so it must not wait on a full disk.
         let are_entries_delayed = local.waiting_bytes > 0 && local.waiting_ns > CONGESTED_AFTER_NS;

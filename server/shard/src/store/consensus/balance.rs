@@ -10,8 +10,8 @@ use bytes::Bytes;
 use ringkv_core::raft::LOG_TIME_AHEAD_MS;
 use ringkv_core::raft::{Delays, Input};
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{MemberId, Now, StoreId};
-use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
+use ringkv_wire::ids::{MemberId, Now, ShardId, StoreId};
+use ringkv_wire::ring::topology::{ReplicaInfo, ShardInfo, ShardState};
 
 /// One round of balancing transfers one leadership per this many replicas. Each transfer briefly delays requests.
 const REPLICAS_PER_TRANSFER: usize = 16;
@@ -61,7 +61,10 @@ impl HealthHandler<'_> {
                 && replica.group.may_return_to(&self.health.monitor, &replica.raft, *member)
         };
         if info.state == ShardState::Settled {
-            return info.replicas.first().map(ReplicaInfo::member).filter(may_lead);
+            let preferred = info.replicas.first().map(ReplicaInfo::member).filter(may_lead);
+            // A new meta leader would have to find out anew which moves are stuck.
+            let is_moving = |shard: &ShardInfo| shard.state == ShardState::Moving;
+            return preferred.filter(|_| info.id != ShardId::META || !self.env.map.shards.iter().any(is_moving));
         }
         let config = replica.config();
         let is_sound = |store: StoreId| !self.env.is_down(store.node) && !self.health.monitor.calls_itself_unfit(store);

@@ -28,7 +28,8 @@ impl Net {
         let Some(&to) = state.machine_by_addr.get(&at) else { return };
         let quality = state.quality(from, to);
         let rng = &self.0.rng;
-        let lost_per_10k = quality.stalls_per_10k + 100 * quality.loss_percent;
+        let lost_per_10k =
+            quality.stalls_per_10k + if quality.lost_bytes_min == 0 { 100 * quality.loss_percent } else { 0 };
         if !state.carries(Transport::Udp, from, to) || rng.ratio(lost_per_10k, 10_000) {
             return;
         }

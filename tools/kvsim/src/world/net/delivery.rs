@@ -25,12 +25,13 @@ impl Net {
     /// Draws the time that `bytes` bytes take from `from` to `to`, in nanoseconds.
     pub(super) fn delay_ns(&self, from: Machine, to: Machine, bytes: usize) -> u64 {
         let quality = self.0.state.borrow().quality(from, to);
-        self.propagation_ns(&quality) + self.retransmission_ns(&quality) + transmission_ns(&quality, bytes)
+        self.propagation_ns(&quality) + self.retransmission_ns(&quality, bytes) + transmission_ns(&quality, bytes)
     }
 
     /// Draws the time until a packet passes a lossy link. The user timeout ends a connection before the sixth attempt.
-    fn retransmission_ns(&self, quality: &LinkQuality) -> u64 {
-        let is_lost = |_: &u32| quality.loss_percent > 0 && self.0.rng.ratio(quality.loss_percent, 100);
+    fn retransmission_ns(&self, quality: &LinkQuality, bytes: usize) -> u64 {
+        let may_be_lost = quality.loss_percent > 0 && bytes >= quality.lost_bytes_min;
+        let is_lost = |_: &u32| may_be_lost && self.0.rng.ratio(quality.loss_percent, 100);
         (0..5).take_while(is_lost).map(|attempt| INITIAL_RTO_NS << attempt).sum()
     }
 
@@ -101,7 +102,7 @@ impl Net {
         }
         // Bytes never overtake earlier bytes on the same connection.
         // Those that wait behind a lost packet travel with its retransmission.
-        let lost_ns = if last <= now + quality.delay_ns.1 { self.retransmission_ns(&quality) } else { 0 };
+        let lost_ns = if last <= now + quality.delay_ns.1 { self.retransmission_ns(&quality, bytes.len()) } else { 0 };
         let arrival = (now + self.propagation_ns(&quality) + lost_ns + sending).max(last);
         end.last_arrival_ns = arrival;
         drop(state);

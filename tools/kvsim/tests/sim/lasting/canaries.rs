@@ -11,7 +11,7 @@ use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::msg::heartbeat::{Priority, StoreHeartbeat, StoreState};
 use std::rc::Rc;
 
-/// Makes each peer say that it is fit, and that its links work.
+/// Makes each peer say that it is fit, and that its links work without delay.
 struct BlankHeartbeats {
     hides_conditions: bool,
 }
@@ -19,6 +19,7 @@ struct BlankHeartbeats {
 impl Flaw for BlankHeartbeats {
     fn on_heartbeat(&self, heartbeat: &mut StoreHeartbeat) {
         heartbeat.is_link_stalled = false;
+        heartbeat.echo_ns = 0;
         heartbeat.state = StoreState::default();
     }
 

@@ -150,9 +150,10 @@ fn calls_avoid_a_starved_cpu() {
 
 #[test]
 #[ignore = "run by .ci/slow"]
-fn calls_avoid_a_node_that_loses_30_percent_of_its_packets() {
+fn calls_avoid_a_node_that_loses_some_of_its_packets() {
     for reach in [Reach::Peers, Reach::Everyone] {
         assert_served_despite(LastingFault::PacketLoss(30), reach);
+        assert_served_despite(LastingFault::LargePacketLoss(40), reach);
     }
 }
 

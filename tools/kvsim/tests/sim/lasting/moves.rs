@@ -8,6 +8,7 @@ use kvsim::world::net::PacketFilter;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::hello::Link;
+use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use ringkv_wire::ring::topology::ShardState;
 
@@ -144,4 +145,36 @@ fn transfers_to_a_hung_disk_do_not_delay_the_catch_up_of_a_demoted_follower() {
     let installed = harness.counter("snapshots_installed");
     assert!(harness.poll(5_000, has_caught_up));
     assert!(harness.counter("snapshots_installed") > installed);
+}
+
+#[test]
+fn meta_group_that_shrinks_for_a_drain_drops_the_node_with_a_hung_disk() {
+    for hung in 0..4 {
+        let harness = Setup { nodes: 5, ..Setup::default() }.start();
+        let [faulty, drained] = [hung, 4].map(|n| harness.cluster.nodes[n].id().expect("the node has joined"));
+        let has_left = |node| harness.cluster.map().shards[0].stores().all(|store| store.node != node);
+        assert!(!has_left(drained), "the meta group must have 5 voters");
+        inject(&harness, hung, LastingFault::HungDisk, FAULT_MS);
+        harness.sleep(12_000);
+        harness.admin(Command::Drain(drained));
+        assert!(harness.poll(MOVE_MS, || has_left(drained) && has_left(faulty)), "{:?}", harness.cluster.map().shards);
+    }
+}
+
+#[test]
+fn meta_leader_stays_while_a_move_is_stuck() {
+    let harness = uncompressed(4).start();
+    harness.fill(60_000);
+    let preferred = harness.leader(ShardId::META);
+    let target = (0..4).find(|&n| harness.shard_view(n, SHARD).is_none()).expect("one node has no replica");
+    assert_ne!(target, preferred);
+    let name = harness.cluster.map().keyspaces[0].name.clone();
+    inject_for_everyone(&harness, target, LastingFault::NarrowLink(100), FAULT_MS);
+    harness.admin(Command::AlterKeyspace { name, replicas: 4, whole_pool: true });
+    let is_moving = || harness.cluster.map().shard(SHARD).is_some_and(|shard| shard.state == ShardState::Moving);
+    harness.wait_until("the move starts", is_moving);
+    inject(&harness, preferred, LastingFault::Paused, 3_000);
+    harness.sleep(30_000);
+    assert!(is_moving());
+    assert_ne!(harness.leader(ShardId::META), preferred);
 }
