@@ -38,7 +38,7 @@ impl Failure {
     /// A command has met a conflict in each of its attempts.
     pub const CONTENDED: Failure = Failure::Text(Cow::Borrowed(
         "NOTAPPLIED other clients changed the keys during every attempt until the timeout; retry later. They wait only \
-         for a token with `write`, so a reader without it should use `kvctl scan --snapshot`",
+         for a token with `write`. A reader needs that, or `kvctl scan --snapshot` and `read` on the whole cluster",
     ));
     /// The keyspace of database 0 does not exist.
     pub const DROPPED: Failure = Failure::Text(Cow::Borrowed(DROPPED));

@@ -18,8 +18,6 @@ use ringkv::{Client, Error, KeyRange, Outcome};
 
 /// Maximum number of keys that one `SCAN` examines.
 const SCAN_COUNT_MAX: usize = 100_000;
-/// Number of steps of pattern matching after which the other clients get the thread.
-const MATCH_STEPS_MAX: usize = 1 << 20;
 /// The shared limit on concurrent `SCAN`s, and on the other commands together. The pages that a scan has requested
 /// are not charged to the budget.
 pub const CONCURRENT_MAX: usize = 16;
@@ -127,16 +125,11 @@ async fn list(
             if limit.is_some_and(|limit| examined == limit || keys.encoded.len() > WINDOW_BYTES || is_full()) {
                 return Ok(KeyList { next: Some(row.key.to_vec()), ..keys });
             }
-            if pattern.matches(&row.key) {
+            if pattern.matches(&row.key, &mut steps).await {
                 keys.count += 1;
                 write::bulk(&mut keys.encoded, &row.key);
             }
             examined += 1;
-            steps += pattern.cost(&row.key);
-            if steps > MATCH_STEPS_MAX {
-                steps = 0;
-                tokio::task::yield_now().await;
-            }
         }
         if keys.encoded.len() > caller.cluster.settings.max_reply_bytes {
             return Err("ERR the keys exceed the proxy's reply size limit; use SCAN".into());

@@ -4,6 +4,8 @@ use ringkv_wire::limits::KEY_BYTES_MAX;
 
 /// Maximum length of a pattern from its first wildcard on. Matching takes up to this many steps per byte of a key.
 const WILDCARD_BYTES_MAX: usize = 1024;
+/// Number of steps after which the other clients get the thread.
+const STEPS_PER_YIELD: usize = 1 << 18;
 
 /// A parsed pattern.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,13 +44,11 @@ impl Pattern {
         &self.prefix
     }
 
-    /// Returns an upper bound on the steps that [`Pattern::matches`] takes for `key`.
-    pub fn cost(&self, key: &[u8]) -> usize {
-        self.rest.len() * key.len()
-    }
-
     /// Returns whether `key` matches. Only the latest `*` needs backtracking, so the time is never exponential.
-    pub fn matches(&self, key: &[u8]) -> bool {
+    ///
+    /// `steps` counts the work since the task has last yielded, across calls.
+    pub async fn matches(&self, key: &[u8], steps: &mut usize) -> bool {
+        self.charge_attempt(steps).await;
         let Some(mut key) = key.strip_prefix(&self.prefix[..]) else { return false };
         let mut pattern = &self.rest[..];
         let mut retry = None;
@@ -62,12 +62,22 @@ impl Pattern {
                         pattern = after_star;
                         key = later;
                         retry = Some((after_star, later));
+                        self.charge_attempt(steps).await;
                     }
                     (None, _) => return false,
                 },
             }
         }
         pattern.iter().all(|byte| *byte == b'*')
+    }
+
+    /// Counts the steps up to the next backtracking, which read the pattern at most once.
+    async fn charge_attempt(&self, steps: &mut usize) {
+        *steps += self.rest.len();
+        if *steps > STEPS_PER_YIELD {
+            *steps = 0;
+            tokio::task::yield_now().await;
+        }
     }
 }
 
@@ -96,6 +106,7 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
 
     #[test]
     fn literal_prefix_ends_at_the_first_wildcard() {
@@ -108,6 +119,12 @@ mod tests {
     #[test]
     fn many_stars_do_not_take_exponential_time() {
         let pattern = Pattern::parse(format!("{}b", "a*".repeat(200)).as_bytes()).unwrap();
-        assert!(!pattern.matches(&[b'a'; 1000]));
+        assert_eq!(pattern.matches(&[b'a'; 500], &mut 0).now_or_never(), Some(false));
+    }
+
+    #[test]
+    fn one_long_key_does_not_keep_the_thread() {
+        let pattern = Pattern::parse(format!("*{}b", "a".repeat(1_000)).as_bytes()).unwrap();
+        assert_eq!(pattern.matches(&[b'a'; 5_000], &mut 0).now_or_never(), None);
     }
 }
