@@ -121,7 +121,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::NoAnswer,
         "no answer",
         "A store does not answer.",
-        "Start its node, or check its log and the network. An automatic rebuild needs a majority and a spare node.",
+        "Start its node, or check its log, its `--advertise` and the network. A rebuild needs a majority and a spare node.",
     ),
     (
         Cause::Dead,
@@ -188,7 +188,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::LinkStalled,
         "link stalled",
         "Some data between two running stores does not arrive.",
-        "Check the MTU, the firewall and the packet loss between the nodes, for example with `ping -M do -s 1472`.",
+        "Check the MTU, the firewall and the packet loss between the nodes, for example with `ping -M do -s 1472`. \
+         Each node must reach the others at their `--advertise` addresses.",
     ),
     (
         Cause::NoDescriptors,
@@ -206,8 +207,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::ClockJump,
         "clock jump",
         "A node's system clock has jumped by over 2 s, or differs that much from most others, so the node ignores it.",
-        "Correct the clock, or run `kvctl cluster accept-clock` if the new time is right. Until then, TTLs and \
-         timestamps continue from the earlier time.",
+        "Correct the clock, or run `kvctl cluster accept-clock` if most nodes have the new time and it is right. Until \
+         then, TTLs and timestamps continue from the earlier time.",
     ),
     (
         Cause::SlowCpu,
@@ -225,7 +226,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::SlowNetwork,
         "slow network",
         "A store's round trips take much longer than those between its peers.",
-        "Check the node's network. If the node is far away on purpose, run `kvctl node leaders NODE off`.",
+        "Check the node's link for packet loss and overload. If the node is far away on purpose, run `kvctl node leaders NODE off`.",
     ),
     (
         Cause::Lost,
