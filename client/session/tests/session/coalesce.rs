@@ -27,7 +27,8 @@ fn measured(key: &str, round_trips_us: &[u64]) -> World {
         for round_trip_us in round_trips_us {
             let _call = if write { w.put(key, "v") } else { w.get(key) };
             let request = w.poll_request();
-            w.now.boot_ns += round_trip_us * 1_000;
+            // Each reply reports 2 ms in the store, which do not count for a read.
+            w.now.boot_ns += (round_trip_us + if write { 0 } else { 2_000 }) * 1_000;
             w.accept(&request);
         }
     }
@@ -132,6 +133,8 @@ fn many_readers_of_one_store_alternate_in_two_requests() {
                 .submit_get(w.now, GetCall { keyspace: KEYSPACE, key, mode: GetMode::Strong(None), timeout_ms: None });
         }
         w.poll();
+        // A request that waits behind another measures a queueing delay.
+        w.now.boot_ns += 2_100_000;
         std::mem::take(&mut w.requests)
     };
     let early_results = |w: &mut World| {

@@ -54,6 +54,13 @@ fn batches_and_windows_are_bounded() {
 #[test]
 fn operations_wait_for_the_newest_request_under_load() {
     let (mut w, [a, ..]) = world();
+    w.start(get("waiting"));
+    let _waiting = w.request_at(a);
+    for round_trip_ns in [100_000, 200_000] {
+        w.start(put("measured", ""));
+        w.now.boot_ns += round_trip_ns;
+        w.serve_at(a);
+    }
     (0..8).for_each(|i| _ = w.queue(put(&i.to_string(), "")));
     w.poll();
     let first = w.request_at(a);
@@ -113,7 +120,7 @@ fn small_update_overtakes_large_updates_except_those_of_its_key() {
 fn strong_shard_that_cannot_commit_does_not_keep_an_eventual_one_out_of_the_window() {
     let (mut w, [coordinator, ..]) = world();
     let stuck = (0..).map(|n| format!("k{n}")).find(|key| w.leader(key) == coordinator).expect("a key");
-    w.put(&stuck, &"v".repeat(SessionConfig::default().window_bytes));
+    w.put(&stuck, &"v".repeat(16 << 20));
     let request = w.poll_request();
     w.start(get("k"));
     assert!(w.requests.is_empty(), "the window must be full");
