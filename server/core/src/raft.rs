@@ -415,12 +415,14 @@ impl Raft {
     /// The base election timeout becomes at least 3 times this delay, up to 1 s, so that an overloaded core does not
     /// cause spurious elections.
     pub fn set_loop_lag(&mut self, lag_ns: u64) {
-        let before_ns = self.timer.base_timeout_ns();
+        let before_ns = self.timer.base_timeout_ns().max(self.timer.deadline_base_ns);
         self.timer.loop_lag_ns = lag_ns;
-        // The running timeout grows too, because the delay may begin before the next heartbeat.
+        // The running timeout grows too, because the delay may begin before the next heartbeat. A delay that rises
+        // again and again counts once, or the timeout would never end.
         if self.leader.is_some() {
             let growth_ns = self.timer.base_timeout_ns().saturating_sub(before_ns);
             self.timer.deadline_ns = self.timer.deadline_ns.saturating_add(growth_ns);
+            self.timer.deadline_base_ns += growth_ns;
         }
     }
 

@@ -44,6 +44,8 @@ pub(super) struct ElectionTimer {
     /// When the last message from a then-current leader arrived. Role and term changes do not clear it.
     pub leader_contact_ns: Option<u64>,
     pub deadline_ns: u64,
+    /// The longest base timeout that the deadline allows for.
+    pub deadline_base_ns: u64,
     /// Measured scheduling delay of the event loop.
     pub loop_lag_ns: u64,
     pub delays: Delays,
@@ -63,6 +65,7 @@ impl ElectionTimer {
             started_ns: now_ns,
             leader_contact_ns: None,
             deadline_ns: now_ns,
+            deadline_base_ns: 0,
             loop_lag_ns: 0,
             delays: Delays::default(),
             awaits_election: false,
@@ -103,12 +106,14 @@ impl ElectionTimer {
         let is_outdated = base < earlier_base && self.deadline_ns > stepped_ns.saturating_add(2 * base);
         if is_outdated {
             self.deadline_ns = stepped_ns + base + random % base;
+            self.deadline_base_ns = base;
         }
     }
 
     pub fn reset(&mut self, now_ns: u64, random: u64) {
         let base = self.base_timeout_ns();
         self.deadline_ns = now_ns.saturating_add(base + random % base);
+        self.deadline_base_ns = base;
         self.deferred = false;
         self.awaits_election = false;
     }

@@ -75,6 +75,10 @@ pub(super) struct LeaderState {
     /// Set once `TimeoutNow` is sent. The leader takes no further lease in this term.
     pub lease_revoked: bool,
     pub heartbeat_due_ns: u64,
+    /// The last index of the log at the latest round.
+    pub round_index: u64,
+    /// The number of rounds in a row that have found nothing to do, and no delay.
+    pub quiet_rounds: u32,
     /// Boot time before which check-quorum does not make the leader step down.
     pub check_quorum_from_ns: u64,
     pub transfer: Option<LeaderTransfer>,

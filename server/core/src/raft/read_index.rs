@@ -5,6 +5,7 @@
 //! and extends the lease, measured from that time.
 
 use super::leader::PendingRead;
+use super::progress::Progress;
 use super::{MS, ProgressState, Raft, Role, quorum};
 use crate::effects::{Effects, ReadAt, ReadState, Rejection};
 use ringkv_wire::ids::MemberId;
@@ -17,6 +18,8 @@ const _: () =
     assert!(LEASE_NS * 5 <= super::election::ELECTION_TIMEOUT_NS * 4, "the lease must end before voting starts");
 /// Heartbeat interval.
 pub(crate) const HEARTBEAT_NS: u64 = 30 * MS;
+/// The number of quiet rounds after which a group is idle, and sends only every second heartbeat.
+const IDLE_ROUNDS: u32 = 16;
 /// Maximum number of unconfirmed rounds whose send time is kept. A lease from an older round would have expired.
 const ROUNDS_MAX: usize = 256;
 /// Maximum number of pending reads. Further reads are rejected.
@@ -25,11 +28,27 @@ const PENDING_READS_MAX: usize = 64 << 10;
 const APPEND_TIMEOUT_NS: u64 = 60 * MS;
 
 impl Raft {
+    /// Returns the time until the next heartbeat round. The rounds are most of the CPU time of an idle store.
+    ///
+    /// The election timeout is the same for an idle group, so a failover is no slower. The longer interval leaves less
+    /// time for delays, both within that timeout and within the lease. It therefore ends with the first sign of one.
+    fn next_heartbeat_interval_ns(&mut self) -> u64 {
+        let last_index = self.log.last_index();
+        let state = &mut self.leader_state;
+        let has_new_entries = std::mem::replace(&mut state.round_index, last_index) != last_index;
+        let is_current = |peer: &Progress| peer.matched == last_index && peer.acked_round == state.round;
+        let has_work = has_new_entries || !state.reads.is_empty() || !state.peers.values().all(is_current);
+        let is_delayed = self.timer.loop_lag_ns + self.timer.delays.round_trip_ns > HEARTBEAT_NS;
+        state.quiet_rounds = if has_work || is_delayed { 0 } else { state.quiet_rounds.saturating_add(1) };
+        if state.quiet_rounds > IDLE_ROUNDS { 2 * HEARTBEAT_NS } else { HEARTBEAT_NS }
+    }
+
     /// Sends the next heartbeat round. It awaits no disk, so a slow disk causes no election.
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects) {
         // Align to a multiple of the interval, so that all groups of a store send their heartbeats in the same
         // event-loop iteration and share frames.
-        self.leader_state.heartbeat_due_ns = (self.now.boot_ns / HEARTBEAT_NS + 1) * HEARTBEAT_NS;
+        let interval_ns = self.next_heartbeat_interval_ns();
+        self.leader_state.heartbeat_due_ns = (self.now.boot_ns / interval_ns + 1) * interval_ns;
         self.leader_state.round += 1;
         let round = self.leader_state.round;
         if self.leader_state.sent_rounds.len() >= ROUNDS_MAX {

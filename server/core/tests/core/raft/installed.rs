@@ -2,7 +2,8 @@
 //!
 //! - which log entries it keeps when it installs a snapshot;
 //! - that it never votes if it starts from an inconsistent state;
-//! - that it keeps entries in memory until they are applied.
+//! - that it keeps entries in memory until they are applied;
+//! - that its election timeout ends.
 
 use bytes::Bytes;
 use ringkv_core::effects::{Effects, Persist};
@@ -49,6 +50,19 @@ fn install(raft: &mut Raft, index: u64, term: u64) -> Effects {
     let input = Input::SnapshotInstalled { index, term, log_time_ms: index, config: (0, config()) };
     raft.step(Now { boot_ns: 2, wall_ms: 2 }, 0, input, &mut out);
     out
+}
+
+#[test]
+fn lag_that_rises_again_and_again_postpones_an_election_only_once() {
+    let mut raft = follower();
+    let body = PeerBody::Heartbeat { round: 1, commit: 0 };
+    let heartbeat = Input::Message { from: member(2), to: member(1).replica, term: 2, body };
+    raft.step(Now { boot_ns: 2, wall_ms: 2 }, 0, heartbeat, &mut Effects::default());
+    let deadlines_ms = [0, 300, 0, 300, 0, 300].map(|lag_ms| {
+        raft.set_loop_lag(lag_ms * 1_000_000);
+        raft.next_deadline_ns() / 1_000_000
+    });
+    assert_eq!(deadlines_ms, [150, 900, 900, 900, 900, 900]);
 }
 
 #[test]
