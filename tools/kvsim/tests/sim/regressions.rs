@@ -25,6 +25,8 @@ fn idle_store_reports_a_poisoned_wal_immediately() {
     let harness = Setup { nodes: 1, limits, ..Setup::static_map() }.start();
     harness.fill(40_000);
     harness.sleep(2_000);
+    // This write shifts the probes of the disk, of which the fourth would coincide with the WAL's becoming idle.
+    assert!(harness.put("k0", 10));
     harness.cluster.expect_disk_errors();
     let is_poisoned = || {
         assert_eq!(harness.view(0).unwrap().queues.wal_batches, 0, "an append would report the failure by itself");

@@ -82,6 +82,9 @@ fn split_ends_although_its_leader_cannot_reach_the_meta_leader() {
     let meta_leader = harness.leader(ShardId::META);
     let other = (meta_leader + 1) % 3;
     let shards = Vec::from_iter(harness.serving_shards().into_iter().filter(|&it| harness.leader(it) == other));
+    // The third node could otherwise win the first election of each child.
+    let third = harness.cluster.nodes[(meta_leader + 2) % 3].id().expect("the node has joined");
+    harness.admin(admin::Command::EvictLeaders { node: third, evicted: true });
     inject(&harness, other, LastingFault::Cut(Direction::With(meta_leader)), FAULT_MS);
     harness.sleep(5_000);
     let mut has_led_child = false;
