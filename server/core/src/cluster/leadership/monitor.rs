@@ -170,14 +170,14 @@ impl Monitor {
         let own_ns = Some(self.state.delay_ns.saturating_sub(self.state.sync_ns));
         let remote = self.peers.values().filter(|it| it.is_stalled() || is_very_slow(it.round_trip_ns, own_ns));
         let is_remote = 2 * remote.count() > self.peers.len();
-        if is_remote || self.speed.is_suspect() || has_relapsed {
+        // On a nearly full disk, the next compaction or snapshot would drive the leaders away again.
+        self.awaits_space = local.priority == Priority::LowSpace || (self.awaits_space && local.lacks_spare_space);
+        if is_remote || self.speed.is_suspect() || has_relapsed || self.awaits_space {
             self.demotion.held_until_ns = now_ns + DEMOTION_NS_MIN;
         }
         self.state.priority = by_speed.max(local.priority);
         self.state.is_low_on_space = local.is_low_on_space;
-        // On a nearly full disk, the next compaction would drive the leaders away again.
-        self.awaits_space = local.lacks_spare_space && (self.awaits_space || local.priority == Priority::LowSpace);
-        self.state.is_demoted = now_ns < self.demotion.end_ns.max(self.demotion.held_until_ns) || self.awaits_space;
+        self.state.is_demoted = now_ns < self.demotion.end_ns.max(self.demotion.held_until_ns);
         debug_assert!(by_speed == Priority::Fit || self.state.is_demoted, "no leader may return to a slow store");
         self.track_impairment(now_ns);
         self.ticked_ns = now_ns;
@@ -421,14 +421,18 @@ mod tests {
     }
 
     #[test]
-    fn leaders_return_to_a_disk_that_was_full_only_once_it_has_space_to_spare() {
+    fn leaders_return_to_a_disk_that_was_full_only_once_it_keeps_space_to_spare() {
         let mut monitor = Monitor::new(0);
-        let states = [(Priority::Fit, true), (Priority::LowSpace, true), (Priority::Fit, true), (Priority::Fit, false)];
-        let is_fit = states.map(|(priority, lacks_spare_space)| {
-            monitor.tick(1, &BTreeSet::new(), Local { priority, lacks_spare_space, ..Local::default() });
+        let mut is_fit_at = |seconds: u64, priority, lacks_spare_space| {
+            let local = Local { priority, lacks_spare_space, ..Local::default() };
+            monitor.tick(seconds * 1_000 * MS, &BTreeSet::new(), local);
             monitor.is_fit()
-        });
-        assert_eq!(is_fit, [true, false, false, true]);
+        };
+        assert!(is_fit_at(1, Priority::Fit, true));
+        assert!(!is_fit_at(2, Priority::LowSpace, true));
+        assert!(!is_fit_at(20, Priority::Fit, true));
+        assert!(!is_fit_at(21, Priority::Fit, false));
+        assert!(is_fit_at(30, Priority::Fit, false));
     }
 
     #[test]
