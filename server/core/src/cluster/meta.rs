@@ -38,6 +38,7 @@ mod tokens;
 
 pub use commands::found;
 pub use health::report_interval_ns;
+pub use keyspaces::limits::sizes_interval_ns;
 pub use refusal::Refusal;
 
 use crate::share::{FairQueue, Tenant};

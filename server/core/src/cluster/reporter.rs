@@ -3,7 +3,7 @@
 //! Every report is answered with the meta leader, as far as the receiver knows it. A store whose report the leader has
 //! not confirmed tries other stores. A new leader also announces itself.
 
-use crate::meta::report_interval_ns;
+use crate::meta::{report_interval_ns, sizes_interval_ns};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use std::collections::BTreeMap;
@@ -36,6 +36,8 @@ pub struct Reporter {
     pub undelivered_ns: u64,
     /// The revisions that groups led by this store have reached.
     settled: BTreeMap<ShardId, u64>,
+    /// The time from which a report may carry the sizes of the keyspaces again, boot ns.
+    next_sizes_ns: Option<u64>,
 }
 
 impl Reporter {
@@ -52,6 +54,22 @@ impl Reporter {
     /// Returns the meta leader if it confirms the reports of other stores, but not those of this one.
     pub fn unreachable_leader(&self) -> Option<StoreId> {
         self.named.filter(|&(_, misses)| self.misses <= misses + NAMED_MISSES).map(|(leader, _)| leader)
+    }
+
+    /// Returns whether the report to `to` should carry the sizes of the keyspaces that have a limit.
+    ///
+    /// Each new map causes a report of every store, so a large cluster sends the sizes at a pace of their own.
+    pub fn takes_sizes(&mut self, now_ns: u64, map: &ClusterMap, to: StoreId, random: impl Fn() -> u64) -> bool {
+        let interval_ns = sizes_interval_ns(map);
+        if interval_ns < RETRY_NS {
+            return true;
+        }
+        let due_ns = self.next_sizes_ns.get_or_insert_with(|| now_ns + random() % interval_ns);
+        let is_due = now_ns >= *due_ns && self.leader == Some(to);
+        if is_due {
+            *due_ns = now_ns + interval_ns / 2 + random() % interval_ns;
+        }
+        is_due
     }
 
     /// Makes a report due now.

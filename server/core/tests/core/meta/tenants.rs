@@ -2,6 +2,7 @@
 
 use crate::meta::model::profile;
 use ringkv_core::meta::{self, Controller};
+use ringkv_core::reporter::Reporter;
 use ringkv_wire::access::{Token, TokenHash};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions};
@@ -70,6 +71,22 @@ impl Meta {
 }
 
 #[test]
+fn stores_report_many_sizes_at_a_limited_rate() {
+    let leader = StoreId::new(1, 0);
+    let reports_with_sizes = |keyspaces: u32| {
+        let options = InitOptions { shards: Some(2048), ..InitOptions::default() };
+        let mut map = meta::found(ClusterId([7; 16]), &[profile(1, 32)], &options).expect("valid options");
+        map.size_limits.bytes.insert("default".into(), LIMIT);
+        map.keyspaces = vec![map.keyspaces[0].clone(); keyspaces as usize];
+        let mut reporter = Reporter::default();
+        reporter.on_leader_hint(0, &map, leader, Some(leader));
+        let random = || meta::sizes_interval_ns(&map) / 2;
+        (0..100).filter(|seconds| reporter.takes_sizes(seconds * 1_000_000_000, &map, leader, random)).count()
+    };
+    assert_eq!([1, 240].map(reports_with_sizes), [100, 10]);
+}
+
+#[test]
 fn keyspace_is_full_from_its_limit_until_it_is_clearly_below_it() {
     let mut meta = Meta::new();
     let limit = |bytes| Command::LimitKeyspace { name: "default".into(), bytes };
@@ -78,7 +95,7 @@ fn keyspace_is_full_from_its_limit_until_it_is_clearly_below_it() {
     assert_eq!(verdicts, [false, true, true, false, false, true]);
 
     meta.controller = Controller::new(meta.map.clone(), 2, meta.now);
-    assert!((0..10).all(|_| meta.is_full_with(&[0])), "a new leader must wait for the sizes");
+    assert!((0..11).all(|_| meta.is_full_with(&[0])), "a new leader must wait for the sizes");
     assert!(!meta.is_full_with(&[0]), "a shard that stays down must not block the others");
 
     assert!(meta.is_full_with(&[50, 50]) && meta.send(0, &limit(Some(LIMIT + 1))) && !meta.is_full_with(&[50, 50]));

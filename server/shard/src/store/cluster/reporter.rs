@@ -14,7 +14,7 @@ impl ClusterHandler<'_> {
     pub(super) fn report_tick(&mut self, now: Now) -> u64 {
         let is_large = self.cluster.maps.spreading.is_large();
         for to in self.cluster.reporter.tick(now.boot_ns, &self.env.map, is_large, || self.env.host.random()) {
-            let report = self.build_report(now);
+            let report = self.build_report(now, to);
             self.send_meta(to, MetaMessage::Report(report));
         }
         self.cluster.reporter.next_report_ns()
@@ -28,8 +28,9 @@ impl ClusterHandler<'_> {
         self.env.engine.stats().table_bytes.saturating_sub(kept.map(|state| state.tree.levels().table_bytes()).sum())
     }
 
-    fn build_report(&mut self, now: Now) -> StoreReport {
+    fn build_report(&mut self, now: Now, to: StoreId) -> StoreReport {
         let map = &self.env.map;
+        let takes_sizes = self.cluster.reporter.takes_sizes(now.boot_ns, map, to, || self.env.host.random());
         let settled = self.cluster.reporter.settled(map);
         let listed = map.node(self.env.config.id.node).map(|node| node.profile());
         let led = self.shards.iter().filter(|state| state.replica.is_leader());
@@ -46,7 +47,11 @@ impl ClusterHandler<'_> {
             sizes: led
                 .map(|state| (state.shard, state.tree.levels().table_bytes() + state.tree.memtables().bytes() as u64))
                 .collect(),
-            keyspace_sizes: if self.env.is_serving() { self.shards.limited_sizes(map) } else { Vec::new() },
+            keyspace_sizes: if takes_sizes && self.env.is_serving() {
+                self.shards.limited_sizes(map)
+            } else {
+                Vec::new()
+            },
             incoming: incoming.collect(),
             damaged: self.integrity.lineage.record().stopped().collect(),
             doubts_map: self.integrity.doubts(map),

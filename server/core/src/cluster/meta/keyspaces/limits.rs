@@ -19,6 +19,16 @@ const RESUME_PERCENT: u64 = 95;
 const UNKNOWN_NS_MAX: u64 = 10_000_000_000;
 /// The time after which the size of a keyspace that has become full includes all writes from before that, ns.
 const SETTLE_NS: u64 = 10_000_000_000;
+/// The meta leader's budget for the size of one keyspace in one shard, ns. It reads 50,000 of them per second.
+const SIZE_BUDGET_NS: u64 = 20_000;
+
+/// Returns the time in which all stores together may report each size once, ns.
+///
+/// It is below 1 s up to 50,000 sizes, and about a minute for 100 keyspaces with limits on 32,768 shards.
+pub fn sizes_interval_ns(map: &ClusterMap) -> u64 {
+    let limited = map.keyspaces.iter().filter(|info| map.size_limit(info).is_some()).count();
+    SIZE_BUDGET_NS * limited as u64 * map.shards.len() as u64
+}
 
 pub fn set(map: &mut ClusterMap, name: &str, bytes: Option<u64>) -> Result<String, Refusal> {
     check_name(name)?;
@@ -50,15 +60,20 @@ struct Known {
     total_bytes: u128,
 }
 
-fn is_counted(map: &ClusterMap, keyspace: KeyspaceId, shard: ShardId) -> bool {
-    let is_limited = map.keyspace_by_id(keyspace).is_some_and(|info| map.size_limit(info).is_some());
-    is_limited && map.shard(shard).is_some_and(|it| it.is_serving())
+fn is_limited(map: &ClusterMap, keyspace: KeyspaceId) -> bool {
+    map.keyspace_by_id(keyspace).is_some_and(|info| map.size_limit(info).is_some())
+}
+
+fn is_serving(map: &ClusterMap, shard: ShardId) -> bool {
+    map.shard(shard).is_some_and(|it| it.is_serving())
 }
 
 /// What the meta leader knows about the keyspaces that have a limit.
 #[derive(Debug, Default)]
 pub struct Sizes {
     known: BTreeMap<KeyspaceId, Known>,
+    /// The shards in `known`.
+    shards: BTreeSet<ShardId>,
     /// The shard counts of the pools, as far as a decision has needed them since the last map.
     shard_counts: BTreeMap<u8, usize>,
     /// The time since which each full keyspace has lacked the size of a shard, boot ns.
@@ -71,7 +86,8 @@ pub struct Sizes {
 impl Sizes {
     /// Records the sizes in a store's report.
     pub fn record(&mut self, map: &ClusterMap, sizes: Vec<KeyspaceSize>) {
-        for size in sizes.into_iter().filter(|it| is_counted(map, it.keyspace, it.shard)) {
+        for size in sizes.into_iter().filter(|it| is_limited(map, it.keyspace) && is_serving(map, it.shard)) {
+            self.shards.insert(size.shard);
             let known = self.known.entry(size.keyspace).or_default();
             let old_bytes = known.bytes.insert(size.shard, size.bytes).unwrap_or(0);
             known.total_bytes = known.total_bytes + u128::from(size.bytes) - u128::from(old_bytes);
@@ -81,11 +97,13 @@ impl Sizes {
     /// Forgets the sizes that no longer count in a new `map`.
     pub fn follow(&mut self, map: &ClusterMap) {
         self.shard_counts.clear();
-        self.known.retain(|&keyspace, known| {
-            known.bytes.retain(|&shard, _| is_counted(map, keyspace, shard));
-            known.total_bytes = known.bytes.values().copied().map(u128::from).sum();
-            !known.bytes.is_empty()
-        });
+        self.known.retain(|&keyspace, _| is_limited(map, keyspace));
+        // A large cluster has millions of sizes, so only those of the shards that have ended are visited.
+        for shard in self.shards.extract_if(.., |&shard| !is_serving(map, shard)) {
+            for known in self.known.values_mut() {
+                known.total_bytes -= known.bytes.remove(&shard).map_or(0, u128::from);
+            }
+        }
     }
 
     /// Updates the full keyspaces of `map`, if that is due or a command `has_changed` the map.
@@ -94,6 +112,8 @@ impl Sizes {
             return;
         }
         self.next_decision_ns = now.boot_ns + INTERVAL_NS;
+        // A store reports its sizes at random times, and one report may be lost.
+        let reporting_ns = 3 * sizes_interval_ns(map);
         let mut full = BTreeSet::new();
         let mut overgrown = Vec::new();
         let unknown_since_ns = std::mem::take(&mut self.unknown_since_ns);
@@ -107,10 +127,11 @@ impl Sizes {
             if was_full && count < *self.shard_counts.entry(info.pool).or_insert_with(|| map.shard_count(info.pool)) {
                 let since_ns = unknown_since_ns.get(&info.id).copied().unwrap_or(now.boot_ns);
                 self.unknown_since_ns.insert(info.id, since_ns);
-                is_full |= now.boot_ns < since_ns + UNKNOWN_NS_MAX;
+                is_full |= now.boot_ns < since_ns + UNKNOWN_NS_MAX + reporting_ns;
             }
             full.extend(is_full.then_some(info.id));
-            overgrown.extend((is_full && self.has_doubled(info.id, now, bytes.max(limit))).then_some(info.id));
+            let has_doubled = is_full && self.has_doubled(info.id, now, bytes.max(limit), SETTLE_NS + reporting_ns);
+            overgrown.extend(has_doubled.then_some(info.id));
             if is_full != was_full {
                 let effect = if is_full { "refuses writes that add data" } else { "accepts all writes again" };
                 events.push(format!("keyspace {} has {bytes} of at most {limit} bytes, and {effect}", info.name));
@@ -126,10 +147,10 @@ impl Sizes {
     }
 
     /// Returns whether the full keyspace `id` has grown to twice the size with which it became full.
-    fn has_doubled(&mut self, id: KeyspaceId, now: Now, bytes: u64) -> bool {
+    fn has_doubled(&mut self, id: KeyspaceId, now: Now, bytes: u64, settle_ns: u64) -> bool {
         let (since_ns, first_bytes) = self.filled.entry(id).or_insert((now.boot_ns, bytes));
         // A new leader learns the sizes one by one.
-        if now.boot_ns < *since_ns + SETTLE_NS || self.unknown_since_ns.contains_key(&id) {
+        if now.boot_ns < *since_ns + settle_ns || self.unknown_since_ns.contains_key(&id) {
             *first_bytes = bytes.max(*first_bytes);
         }
         bytes / 2 > *first_bytes
