@@ -29,11 +29,11 @@ const ZONE_NODES_MIN: u16 = 3;
 /// Runs the control plane of a large cluster on this machine, and measures its meta leader
 ///
 /// Three real nodes host the meta group. All other nodes are hollow: they speak the real protocol and report 128 GiB
-/// of user data per store, but store nothing. The run creates keyspaces, adds nodes, kills a node and a zone, takes a
-/// snapshot, runs kvctl, and kills the meta leader. The results are a Markdown table on standard output.
+/// of user data per store, but store nothing. The run creates keyspaces, adds nodes, kills a node, a zone and all
+/// nodes, takes a snapshot, runs kvctl, and kills the meta leader. It prints a Markdown table.
 ///
-/// Exit code: 0 if every step succeeded with all stores confirmed, and the meta group had at most one election for each
-/// fault, 1 if not, 2 if the run could not start. A failed run keeps the logs.
+/// Exit code: 0 if every step succeeded with all stores confirmed, and the meta group had no needless election,
+/// 1 if not, 2 if the run could not start. A failed run keeps the logs.
 #[derive(Debug, Clone, clap::Args)]
 pub struct FleetArgs {
     /// Hollow nodes that found the cluster, at least 3 per zone.

@@ -12,7 +12,7 @@ use ringkv_wire::access::Token;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions};
-use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeProfile};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
@@ -23,6 +23,9 @@ pub const META_NODES: u16 = 3;
 /// The folder with the certificate that all nodes share.
 pub const TLS_DIR: &str = "tls";
 pub const CREDENTIAL_FILE: &str = "admin.credential";
+/// The number of keyspaces whose sizes the stores report, and a limit that none of them reaches.
+const LIMITED_KEYSPACES: u32 = 100;
+const SIZE_LIMIT_BYTES: u64 = 1 << 50;
 
 /// Writes the nodes' certificate and the administrator's credential to `dir`.
 pub fn create_secrets(dir: &Path) -> anyhow::Result<Credential> {
@@ -72,6 +75,13 @@ pub fn first_map(
     let mut map = ringkv_core::meta::found(ClusterId(rand::random()), &founders, &options)?;
     // A kvnode without the flag tries to move the meta group away. It stays, because no hollow replica catches up.
     map.nodes.iter_mut().zip(real).for_each(|(node, profile)| node.meta_only = profile.meta_only);
+    let default = map.keyspaces.first().context("the map has no keyspace")?.clone();
+    for number in 0..LIMITED_KEYSPACES {
+        let name = format!("tenant{number}");
+        map.size_limits.bytes.insert(name.clone(), SIZE_LIMIT_BYTES);
+        map.keyspaces.push(KeyspaceInfo { id: map.next_keyspace, name, ..default.clone() });
+        map.next_keyspace.0 += 1;
+    }
     if let Some(security) = &mut map.security {
         Trust::without_authority().found(Arc::make_mut(security), Some(&Bundle::read(&dir.join(TLS_DIR))?));
     }

@@ -43,6 +43,8 @@ pub enum Step {
     KillZone,
     /// Restarts that zone
     RestartZone,
+    /// Kills all nodes, and starts them at once
+    ColdStart,
     /// Takes a read snapshot of all shards
     Snapshot,
     /// Runs `kvctl status`
@@ -65,7 +67,12 @@ impl Step {
     /// Returns the most elections that the meta group may have. Load alone must cause none.
     fn elections_max(self) -> u64 {
         // A real node that returns may be the preferred leader.
-        u64::from(matches!(self, Step::KillNode | Step::KillZone | Step::RestartZone | Step::KillLeader))
+        match self {
+            Step::KillNode | Step::KillZone | Step::RestartZone | Step::KillLeader => 1,
+            // The first election may end in a split vote.
+            Step::ColdStart => 3,
+            _ => 0,
+        }
     }
 }
 
@@ -133,6 +140,9 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) {
         let start = Instant::now();
         let mut script = Script::new(fleet, before.leader().unwrap_or(1));
         let outcome = timeout(Duration::from_secs(limit_s), script.run(step)).await;
+        if step == Step::ColdStart {
+            before.cpu_s.clear();
+        }
         let Script { figures, mut failures, awaited, founding_term, .. } = script;
         let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("waited {limit_s} s until {awaited}")));
 

@@ -14,6 +14,7 @@ use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::greeting::Greeting;
 use ringkv_wire::msg::meta::{ClockReading, MetaMessage, SpaceReport, StoreReport};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo, ShardState};
+use ringkv_wire::store_status::KeyspaceSize;
 use tokio::sync::Notify;
 
 use super::links::Links;
@@ -128,7 +129,7 @@ impl Store {
         let is_large = self.state.borrow().spreading.is_large();
         let receivers = self.state.borrow_mut().reporter.tick(now_ns, &map, is_large, rand::random::<u64>);
         for to in receivers {
-            self.send(to, &MetaMessage::Report(self.report(&map)));
+            self.send(to, &MetaMessage::Report(self.report(&map, to)));
         }
         let state = self.state.borrow();
         let copies = state.copied_ns.values().copied().filter(|&at_ns| at_ns > now_ns);
@@ -148,16 +149,24 @@ impl Store {
         }
     }
 
-    fn report(&self, map: &ClusterMap) -> StoreReport {
+    fn report(&self, map: &ClusterMap, to: StoreId) -> StoreReport {
         let mut state = self.state.borrow_mut();
         let led = self.shards(map).filter(|shard| self.node.leader_of(shard) == Some(self.id));
         let free_bytes = self.node.free_bytes();
         let reserve_bytes = self.node.reserve_bytes();
         let now = now();
+        let sizes = Vec::from_iter(led.map(|shard| (shard.id, self.node.shared.shard_bytes(map, shard.id))));
+        let takes_sizes = state.reporter.takes_sizes(now.boot_ns, map, to, rand::random::<u64>);
+        let limited = map.keyspaces.iter().filter(|info| takes_sizes && map.size_limit(info).is_some());
+        let keyspace_sizes = limited.flat_map(|info| {
+            let share = |bytes| bytes / map.keyspaces.len() as u64;
+            sizes.iter().map(move |&(shard, bytes)| KeyspaceSize { keyspace: info.id, shard, bytes: share(bytes) })
+        });
         StoreReport {
             epoch: map.epoch,
             settled: state.reporter.settled(map),
-            sizes: led.map(|shard| (shard.id, self.node.shared.shard_bytes(map, shard.id))).collect(),
+            keyspace_sizes: keyspace_sizes.collect(),
+            sizes,
             space: Some(SpaceReport { free_bytes, reserve_bytes, ..SpaceReport::default() }),
             awaits_redundancy: !state.reporter.is_redundant,
             clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),

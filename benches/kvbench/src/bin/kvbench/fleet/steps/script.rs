@@ -59,7 +59,12 @@ impl<'a> Script<'a> {
             Step::Rebalance => self.rebalance().await?,
             Step::KillNode => self.kill_node().await?,
             Step::KillZone => self.kill_zone().await?,
-            Step::RestartZone => self.restart_zone().await?,
+            Step::RestartZone => self.restart().await?,
+            Step::ColdStart => {
+                (1..=u32::from(META_NODES)).for_each(|node| self.fleet.real.kill(node));
+                self.fleet.groups.iter_mut().for_each(|group| group.process = None);
+                self.restart().await?;
+            }
             Step::Snapshot => {
                 let outcome = self.snapshot().await;
                 self.failures.extend(outcome.err().map(|error| format!("{error:#}")));
@@ -152,8 +157,9 @@ impl<'a> Script<'a> {
         self.survey("status", &[1]).await
     }
 
-    async fn restart_zone(&mut self) -> anyhow::Result<()> {
-        let is_victim_dead = self.fleet.progress()?.iter().any(|group| group.dead_nodes > 0);
+    /// Starts the nodes that were killed, except the one that the step `kill-node` has lost.
+    async fn restart(&mut self) -> anyhow::Result<()> {
+        let is_victim_dead = self.fleet.args.steps.is_empty() || self.fleet.args.steps.contains(&Step::KillNode);
         self.fleet.start_meta_nodes()?;
         self.fleet.start_groups(|group| group.spec.boot > 0 && !(group.part == Part::Victim && is_victim_dead))?;
         self.await_confirmation().await?;
