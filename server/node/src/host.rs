@@ -139,6 +139,10 @@ impl Host for NodeHost {
         crate::sys::clock::boot_ns()
     }
 
+    fn cpu_ns(&self) -> u64 {
+        crate::sys::clock::thread_cpu_ns()
+    }
+
     fn random(&self) -> u64 {
         rand::random()
     }

@@ -83,6 +83,10 @@ pub trait Host: 'static {
     fn boot_ns(&self) -> u64 {
         self.now().boot_ns
     }
+    /// Returns the CPU time of this core's thread, ns. The call may cost a system call. The default is always 0.
+    fn cpu_ns(&self) -> u64 {
+        0
+    }
     /// Returns 64 random bits.
     fn random(&self) -> u64;
     /// Spawns a task on this core. It runs interleaved with the store's event loop.

@@ -86,6 +86,11 @@ impl Cpu {
         (self.work_ns)() + SOCKET_CALL_NS * (self.sends.get() + self.receives.get())
     }
 
+    /// Returns the CPU time of the host's earlier polls, ns. Unlike [`Cpu::used_ns`], a running task may call it.
+    pub(super) fn charged_ns(&self) -> u64 {
+        self.charged_ns.get()
+    }
+
     /// Returns the number of the host's sends on all its sockets.
     pub fn sends(&self) -> u64 {
         self.sends.get()

@@ -175,6 +175,10 @@ impl Host for VirtualHost {
         self.0.parts.clock.now(self.0.parts.exec.now_ns())
     }
 
+    fn cpu_ns(&self) -> u64 {
+        self.0.cpu.get().map_or(0, |cpu| cpu.charged_ns())
+    }
+
     fn random(&self) -> u64 {
         self.0.parts.rng.next_u64()
     }

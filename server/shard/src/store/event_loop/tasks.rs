@@ -86,6 +86,8 @@ impl Store {
                 Err(error) => return self.fail(now, error),
             };
             self.meter.count_wal_sync(*self.health.synced_ns.insert(now.boot_ns.saturating_sub(batch.submitted_ns)));
+            let lag_ns = self.env.timing.loop_lag_ns();
+            self.wal.writes.window.on_synced(now.boot_ns, batch.submitted_ns, batch.bytes, lag_ns);
             self.net().send_synced_messages(batch.messages);
             for task in batch.tasks {
                 self.env.host.spawn(task);

@@ -25,7 +25,7 @@ const WAITING_MESSAGES_MAX: usize = 16 << 10;
 #[derive(Default)]
 pub(crate) struct AfterSync {
     /// Size of the batch's entries.
-    bytes: usize,
+    pub(crate) bytes: usize,
     /// The time of the submission, boot ns.
     pub(crate) submitted_ns: u64,
     /// The sequence number to report as persisted to each Raft replica, or the log index for an eventual one.

@@ -54,7 +54,7 @@ impl WriteInput {
 /// most half of `buffer_bytes`.
 #[derive(Default)]
 pub(crate) struct WriteQueue {
-    window: CommitWindow,
+    pub(crate) window: CommitWindow,
     /// The held inputs of each kind, in arrival order.
     requests: VecDeque<WriteInput>,
     appends: VecDeque<WriteInput>,
@@ -70,8 +70,6 @@ pub(crate) struct WriteQueue {
     postponements: u32,
     /// Write operations that clients have sent in this iteration.
     new_writes: usize,
-    /// The number of keys that the store had read at the last iteration.
-    reads: u64,
     /// The waiting inputs, each with the end of its wait in boot ns.
     waiting: VecDeque<(u64, WriteInput)>,
     waiting_bytes: usize,
@@ -139,13 +137,11 @@ impl WriteQueue {
         self.is_urgent |= !self.appends.is_empty();
     }
 
-    /// Measures this iteration's load. The store has read `keys_read` keys in total, and its replicas have
-    /// `open_writes` unanswered operations.
-    pub(crate) fn observe_load(&mut self, now: Now, keys_read: u64, open_writes: usize, is_syncing: bool) {
+    /// Measures this iteration's load. The store's replicas have `open_writes` unanswered operations.
+    pub(crate) fn observe_load(&mut self, env: &Env, now: Now, open_writes: usize, is_syncing: bool) {
         let writes = std::mem::take(&mut self.new_writes);
         let open_writes = (self.operations + open_writes).saturating_sub(writes);
-        let reads = keys_read - std::mem::replace(&mut self.reads, keys_read);
-        self.window.observe(now.boot_ns, Load { open_writes, writes, reads, is_syncing });
+        self.window.observe(now.boot_ns, Load { open_writes, writes, is_syncing }, || env.host.cpu_ns());
     }
 
     /// Returns whether a release that is due should wait for the next iteration, which follows at once.

@@ -226,6 +226,10 @@ impl Host for FlawedHost {
         self.0.flaw.now(self.0.host.now())
     }
 
+    fn cpu_ns(&self) -> u64 {
+        self.0.host.cpu_ns()
+    }
+
     fn random(&self) -> u64 {
         self.0.host.random()
     }

@@ -97,6 +97,21 @@ fn calls_to_many_saturated_stores_share_messages() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
+fn groups_without_writes_send_fewer_heartbeats() {
+    let report = Load { arrivals: Arrivals::Rate(10), reads_percent: 100, duration_ms: 2_000, ..MIX }.run();
+    let cpu_us_per_s = report.server_us_per_call * report.calls_per_s;
+    assert!(report.failed_calls == 0 && cpu_us_per_s < 6_000.0, "{report:?}");
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn busy_cores_put_the_writes_of_many_clients_into_few_entries() {
+    let report = Load { shares_core: false, clients: 16, duration_ms: 100, ..MIX }.run();
+    assert!(report.failed_calls == 0 && report.puts_per_entry > 6.0, "{report:?}");
+}
+
+#[test]
 fn modelled_cores_limit_the_rate_and_make_batches_grow() {
     let [lone, many] = [1, 256].map(|callers| Load { arrivals: Arrivals::Callers(callers), ..MIX }.run());
     assert_eq!((lone.failed_calls, many.failed_calls), (0, 0));
