@@ -1,7 +1,7 @@
 //! The policy of group commit: how long a store holds writes, so that they share Raft entries and a WAL sync.
 //!
-//! The *window* is the minimum time between two releases of held writes. It opens only if several writes are
-//! unanswered, so a lone writer never waits. It then follows the resource that is short:
+//! The *window* is the minimum time between two releases of held writes. It is open only while several writes have
+//! recently been unanswered, so a lone writer on an idle store never waits. It follows the resource that is short:
 //!
 //! - **The core.** The window grows with the share of time for which the core is busy.
 //! - **A slow disk.** Writes wait for the running sync, as they would in the WAL.
