@@ -25,7 +25,8 @@ impl FailureHandler<'_> {
     ///
     /// A request gets more time while a large reply is arriving on its connection or the store reports progress,
     /// because a retry would only add to the transfer. If the store has sent nothing on any connection since the
-    /// request was sent, its connections are closed. All of its requests then fail over together.
+    /// request was sent, its connections are closed. All of its requests then fail over together. The same holds if
+    /// only this connection is silent, but for twice as long: a firewall or a NAT can drop a single flow.
     pub(super) fn expire_attempts(&mut self, now: Now) {
         let attempt_ns = self.config.attempt_timeout_ms * 1_000_000;
         while let Some((id, request)) = self.requests.next_expired(now) {
@@ -49,7 +50,9 @@ impl FailureHandler<'_> {
             let conn = self.conns.table.get(&key);
             let store_conns = conn.and_then(|conn| conn.store).into_iter().flat_map(|store| self.conns.open_to(store));
             let received_ns = store_conns.map(|(_, other)| other).chain(conn).map(|conn| conn.last_received_ns).max();
-            if received_ns.is_some_and(|received_ns| received_ns <= sent_ns) {
+            let is_store_silent = received_ns.is_some_and(|received_ns| received_ns <= sent_ns);
+            let is_conn_dead = conn.is_some_and(|conn| conn.last_received_ns + attempt_ns <= sent_ns);
+            if is_store_silent || is_conn_dead {
                 let patient_until_ns = sent_ns + PATIENT_SILENCE_NS;
                 let is_second_try =
                     conn.is_some_and(|it| it.is_reconnect && sent_ns < it.dialed_ns + PATIENT_SILENCE_NS);

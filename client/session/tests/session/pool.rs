@@ -165,16 +165,19 @@ fn losing_one_connection_closes_the_whole_pool() {
 }
 
 #[test]
-fn write_timeout_keeps_a_responsive_pool_open() {
+fn responsive_pool_outlasts_one_timeout_of_a_silent_connection_but_not_two() {
     let w = &mut world();
     let before = saturate(w, "key");
     acknowledge(w, &before);
     let unanswered = put(w, "key", "v").expect("sent");
-    w.advance_ms(500);
-    let read = get(w, "key");
-    w.reply_read(&read, &[found("v", 1)]);
-    w.advance_ms(600);
-    assert_eq!((conns(w, unanswered.store).len(), w.session.stats().lost), (4, 1));
+    for expected in [(4, 1), (0, 2)] {
+        w.advance_ms(500);
+        w.requests.clear();
+        let read = get(w, "key");
+        w.reply_read(&read, &[found("v", 1)]);
+        w.advance_ms(700);
+        assert_eq!((conns(w, unanswered.store).len(), w.session.stats().lost), expected);
+    }
 }
 
 #[test]
