@@ -208,11 +208,23 @@ impl Reports {
 
     pub fn record(&mut self, map: &ClusterMap, now: Now, from: StoreId, mut report: StoreReport) {
         let is_member = map.address(from).is_some() && !map.is_expelled(from.node);
-        let Some(node) = self.nodes.get_mut(&from.node).filter(|_| is_member) else { return };
+        let is_relayed = |node: &&NodeInfo| {
+            node.id != from.node && report.profile.as_ref().is_some_and(|it| it.incarnation == node.incarnation)
+        };
+        let moved = report.profile.as_ref().and_then(|_| map.nodes.iter().find(is_relayed));
+        let subject = moved.map_or(from.node, |node| node.id);
+        let Some(node) = self.nodes.get_mut(&subject).filter(|_| is_member) else { return };
         // A node cannot move while it still reports from its address. The sender must be a copy.
-        if report.profile.as_ref().is_none_or(|profile| Some(&profile.address) == map.address(from)) {
+        let listed = map.node(subject).map(|info| &info.address);
+        if report.profile.as_ref().is_none_or(|profile| Some(&profile.address) == listed) {
             node.listed_until_ns = now.boot_ns + self.timeout_ns / 2;
         } else if now.boot_ns < node.listed_until_ns {
+            return;
+        }
+        self.has_news |= node.profile != report.profile;
+        node.profile = report.profile.take();
+        // A report that passes on the new address of another node tells nothing else.
+        if subject != from.node {
             return;
         }
         if now.boot_ns > node.heard_ns + self.timeout_ns {
@@ -221,8 +233,6 @@ impl Reports {
         self.roll_call.on_report(from);
         node.heard_ns = now.boot_ns;
         node.epoch = node.epoch.max(report.epoch);
-        self.has_news |= node.profile != report.profile;
-        node.profile = report.profile.take();
         for (shard, bytes) in report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()) {
             self.has_news |= self.sizes.record(shard, bytes, map.settings.split_bytes);
         }

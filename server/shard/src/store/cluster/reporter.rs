@@ -117,7 +117,14 @@ impl ClusterHandler<'_> {
                 {
                     self.cluster.reporter.on_settled(shard, revision);
                 }
-                self.cluster.reporter.confirmed_leader().filter(|&leader| leader != me)
+                let leader = self.cluster.reporter.confirmed_leader().filter(|&leader| leader != me);
+                // The same holds for a new address, without which no client finds the sender.
+                let profile = report.profile.filter(|it| Some(&it.address) != map.address(from));
+                if let Some(leader) = leader.filter(|_| profile.is_some() && from.node != me.node) {
+                    let relayed = StoreReport { epoch: map.epoch, profile, ..StoreReport::default() };
+                    self.send_meta(leader, MetaMessage::Report(relayed));
+                }
+                leader
             }
         };
         self.send_meta(from, MetaMessage::Leader(leader));
