@@ -9,6 +9,7 @@
 //! followers are, a successor could not commit its first entry, and reads would stop too.
 
 use super::peer::Peer;
+use super::speed::is_very_slow;
 use super::{MS, Monitor, Priority, SLOW_SYNC_NS};
 use crate::raft::{Delays, Input, ProgressState, Raft, Role, quorum};
 use ringkv_wire::ids::{MemberId, StoreId};
@@ -181,6 +182,9 @@ pub struct Group {
     followers: BTreeMap<MemberId, Follower>,
     /// The last time at which the links to a majority worked.
     linked_ns: u64,
+    /// The first term in which the replica has led a distant majority beside a near voter. It yields only in that
+    /// term, because the voter may be as far from a majority, and would pass the leadership back.
+    remote_term: Option<u64>,
     /// The last time at which the replica had no reason to yield.
     fit_ns: u64,
     /// The attempts to yield since then.
@@ -225,7 +229,18 @@ impl Group {
             self.linked_ns = now_ns;
         }
         let is_unable = is_impaired || view.is_apply_stalled || !is_linked;
-        view.priority = if is_unable { Priority::Unable } else { monitor.state().priority };
+        // The other end of a slow link may have the blame for it, although only this leader's majority needs it.
+        let is_nearer = |peer: &Peer| {
+            let commit_ns = peer.heartbeat().and_then(|heartbeat| heartbeat.commit_ns);
+            is_very_slow(round_trip_ns, commit_ns.map(|ns| ns.max(peer.round_trip_ns)))
+        };
+        if !is_very_slow(round_trip_ns, Some(0)) {
+            self.remote_term = None;
+        } else if is_leader && members.voters().filter_map(|member| members.peer(member)).any(is_nearer) {
+            self.remote_term.get_or_insert(raft.term());
+        }
+        let by_links = if self.remote_term == Some(raft.term()) { Priority::Slow } else { Priority::Fit };
+        view.priority = if is_unable { Priority::Unable } else { monitor.state().priority.max(by_links) };
 
         // A better voter should win the next election. An old heartbeat counts too, because the fault may be here.
         let heartbeats = members.voters().filter_map(|member| members.peer(member)?.last_heartbeat());

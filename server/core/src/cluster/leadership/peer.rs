@@ -78,6 +78,7 @@ impl Peer {
         heartbeat.state.sync_ns = heartbeat.state.sync_ns.min(REPORTED_NS_MAX);
         heartbeat.state.delay_ns = heartbeat.state.delay_ns.min(REPORTED_NS_MAX);
         heartbeat.machine_ns = heartbeat.machine_ns.map(|ns| ns.min(REPORTED_NS_MAX));
+        heartbeat.commit_ns = heartbeat.commit_ns.map(|ns| ns.min(REPORTED_NS_MAX));
         self.last = Some(heartbeat);
         self.arrived_ns = now_ns;
         self.overtaking_heartbeats.iter_mut().flatten().for_each(|count| *count = count.saturating_add(1));

@@ -67,6 +67,54 @@ fn one_end_of_a_slow_link_gives_up_its_leaders_although_the_lower_id_is_demoted(
     assert_eq!(leaders(&harness, 0).min(leaders(&harness, 2)), 0);
 }
 
+fn start_with_5_replicas() -> Harness {
+    let harness = Setup { nodes: 5, replace_after_ms: FAULT_MS, ..setup() }.start();
+    harness.admin(admin::Command::AlterKeyspace { name: "default".into(), replicas: 5, whole_pool: true });
+    harness.settle();
+    harness
+}
+
+#[test]
+fn leader_whose_majority_needs_a_slow_link_yields_although_the_other_end_has_the_blame() {
+    let harness = start_with_5_replicas();
+    inject(&harness, 0, LastingFault::SlowLink(2, 450), FAULT_MS);
+    harness.sleep(5_000);
+    assert!(leaders(&harness, 0) > 0 && leaders(&harness, 2) == 0);
+    for peer in [1, 3] {
+        inject(&harness, 0, LastingFault::Cut(Direction::With(peer)), FAULT_MS);
+    }
+    harness.sleep(5_000);
+    assert_eq!((leaders(&harness, 0), failed_puts(&harness, 10, 800)), (0, 0));
+}
+
+#[test]
+fn leaders_come_to_rest_if_every_majority_needs_a_slow_node() {
+    let harness = start_with_5_replicas();
+    inject(&harness, 2, LastingFault::SlowNetwork(200), FAULT_MS);
+    for n in [3, 4] {
+        inject(&harness, n, LastingFault::Down, FAULT_MS);
+    }
+    harness.sleep(20_000);
+    let elections = harness.cluster.checker.elections();
+    harness.sleep(20_000);
+    assert_eq!((harness.cluster.checker.elections(), failed_puts(&harness, 10, 3_000)), (elections, 0));
+}
+
+#[test]
+fn new_address_reaches_the_map_although_its_node_cannot_reach_the_meta_leader() {
+    let harness = start(setup());
+    let cluster = &harness.cluster;
+    let meta_leader = harness.leader(ShardId::META);
+    let moved = (meta_leader + 1) % 3;
+    cluster.kill(moved, true);
+    cluster.change_address(moved);
+    inject(&harness, moved, LastingFault::Cut(Direction::With(meta_leader)), FAULT_MS);
+    cluster.start(moved);
+    harness.sleep(5_000);
+    assert!(cluster.map().nodes.iter().any(|node| node.address == cluster.nodes[moved].address()));
+    assert_eq!(harness.leader(ShardId::META), meta_leader);
+}
+
 #[test]
 fn leader_steps_down_if_one_follower_is_cut_off_and_the_other_gets_no_appends() {
     let harness = start(setup());
