@@ -334,9 +334,11 @@ impl Scene {
         let health = self.remove_kept_files().await?;
         let lost = self.ledger.lost_in(cluster).await?;
         let is_reported = |shard| health.problems.values().any(|problem| problem.shards.contains(&shard));
-        // Eventual replicas can merge both histories.
-        let is_unavoidable =
-            |write: &Write| write.round == first_round && cluster.map().eventual_pool(write.shard).is_none();
+        // A Raft shard keeps one of the two histories, and eventual replicas can merge both.
+        let is_unavoidable = |write: &Write| {
+            let loses_both = lost.iter().any(|other| other.shard == write.shard && other.round != write.round);
+            write.round >= first_round && !loses_both && cluster.map().eventual_pool(write.shard).is_none()
+        };
         if let Some(write) = lost.iter().find(|write| !is_unavoidable(write) || !is_reported(write.shard)) {
             return Err(format!("{write:?} is lost; the status is {:?}", health.summary()));
         }
