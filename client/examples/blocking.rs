@@ -4,7 +4,7 @@
 //! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::blocking::Client;
-use ringkv_testing::TestCluster;
+use ringkv_testing::seeds_from_args;
 
 /// Writes 25 keys from each thread, and reads the last one.
 pub fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -27,8 +27,6 @@ pub fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
-    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
-    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    let (seeds, _test_cluster) = seeds_from_args()?;
     run(&ringkv::Client::builder().seeds(seeds).connect_blocking()?)
 }

@@ -5,7 +5,7 @@
 
 use ringkv::typed::TypedWatch;
 use ringkv::{Advice, Client, Error};
-use ringkv_testing::TestCluster;
+use ringkv_testing::seeds_from_args;
 use std::time::Duration;
 
 const CONSUMERS: u32 = 3;
@@ -90,8 +90,6 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
-    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
-    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    let (seeds, _test_cluster) = seeds_from_args()?;
     run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -6,7 +6,7 @@
 use futures_util::TryStreamExt;
 use ringkv::watch::Watch;
 use ringkv::{Bytes, Client, Error, ErrorKind};
-use ringkv_testing::TestCluster;
+use ringkv_testing::seeds_from_args;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -74,8 +74,6 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
-    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
-    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    let (seeds, _test_cluster) = seeds_from_args()?;
     run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -4,7 +4,7 @@
 //! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::Client;
-use ringkv_testing::TestCluster;
+use ringkv_testing::seeds_from_args;
 use std::error::Error;
 
 /// Gives `user` the address `mail`, and frees the previous one. Returns false if another user has it.
@@ -39,8 +39,6 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
-    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
-    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    let (seeds, _test_cluster) = seeds_from_args()?;
     run(&Client::builder().seeds(seeds).connect().await?).await
 }

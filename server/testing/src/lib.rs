@@ -37,6 +37,19 @@ pub fn with_client(test: impl AsyncFnOnce(ringkv::Client) -> Outcome) {
     }
 }
 
+/// Returns the seeds on an example program's command line. Without any, it starts a cluster of 3 nodes, and returns
+/// that cluster too, which the caller must keep for as long as it uses the seeds.
+///
+/// # Errors
+/// Those of [`TestCluster::start`].
+#[doc(hidden)]
+pub fn seeds_from_args() -> Result<(Vec<String>, Option<TestCluster>), Error> {
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    Ok((seeds, test_cluster))
+}
+
 type BoxedTest<'a> = Box<dyn FnOnce(ringkv::Client) -> Pin<Box<dyn Future<Output = Outcome> + 'a>> + 'a>;
 
 /// This function is not generic, so that the compiler does not build a copy of the runtime for each doctest.
