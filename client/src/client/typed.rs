@@ -1,7 +1,6 @@
 //! Handles whose values have an application's type, and the codecs that store them. See [`Typed`].
 
 mod codec;
-mod snapshot;
 mod strong;
 mod watch;
 
@@ -10,8 +9,9 @@ pub use strong::Updated;
 pub use watch::TypedWatch;
 
 use crate::eventual::{Lww, Set, Siblings};
+use crate::key::IntoRange;
 use crate::request::{Batch, Mode, Plain, Task};
-use crate::scan::Row;
+use crate::scan::{Row, Scan};
 use crate::snapshot::Snapshot;
 use crate::transaction::Transaction;
 use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value};
@@ -85,6 +85,31 @@ macro_rules! read_methods {
 }
 
 read_methods!(Transaction, Snapshot);
+
+macro_rules! keyspace_methods {
+    ($($handle:ident),*) => {$(
+        impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, $handle<M>> {
+            /// Reads the keys of `range` with their values, like `scan` of the [raw](Typed::raw) handle. The scan goes
+            /// on after a value that does not decode.
+            pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
+                self.raw.scan(range).decoded(Self::decode_pair)
+            }
+
+            /// Like `scan`, with the version and the TTL of each row.
+            pub fn scan_versioned(&self, range: impl IntoRange) -> Scan<M, Row<T>> {
+                self.raw.scan(range).decoded(Self::decode_row)
+            }
+
+            /// Returns a handle of the same type for the keyspace `name`, like `keyspace` of the [raw](Typed::raw)
+            /// handle. That of a snapshot reads the same instant.
+            pub fn keyspace(&self, name: &str) -> Task<'static, Self, Plain, M> {
+                self.raw.keyspace(name).convert(|raw| Ok(Typed::new(raw)))
+            }
+        }
+    )*};
+}
+
+keyspace_methods!(Client, Snapshot);
 
 impl<T, C, H> Typed<T, C, H> {
     pub(crate) fn new(raw: H) -> Self {

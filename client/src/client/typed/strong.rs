@@ -2,10 +2,8 @@
 
 use super::{Codec, Coded, Typed};
 use crate::client::results;
-use crate::key::IntoRange;
 use crate::request::{Atomic, Batch, Commit, Delete, Get, IntoPair, Mode, Plain, Put};
 use crate::request::{Read, ReadSource, Request, Task, Write};
-use crate::scan::{Row, Scan};
 use crate::snapshot::Snapshot;
 use crate::{Bytes, Change, Client, Error, IntoBytes, Result, Value, WriteAck};
 use std::borrow::Borrow;
@@ -97,17 +95,6 @@ impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Client<M>> {
         })
     }
 
-    /// Reads the keys of `range` with their values, like [`Client::scan`]. The scan goes on after a value that does
-    /// not decode.
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
-        self.raw.scan(range).decoded(Self::decode_pair)
-    }
-
-    /// Like `scan`, with the version and the TTL of each row.
-    pub fn scan_versioned(&self, range: impl IntoRange) -> Scan<M, Row<T>> {
-        self.raw.scan(range).decoded(Self::decode_row)
-    }
-
     /// Starts a command like [`Client::atomic`], whose `put` and `if_value` take a `T`. [`with`](Request::with) and
     /// [`raw`](Request::raw) add steps of other types.
     ///
@@ -126,11 +113,6 @@ impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Client<M>> {
     /// Takes a snapshot with typed values, like [`Client::snapshot`].
     pub fn snapshot(&self) -> Task<'static, Typed<T, C, Snapshot<M>>, Plain, M> {
         self.raw.snapshot().convert(|raw| Ok(Typed::new(raw)))
-    }
-
-    /// Returns a handle of the same type for the keyspace `name`, like [`Client::keyspace`].
-    pub fn keyspace(&self, name: &str) -> Task<'static, Self, Plain, M> {
-        self.raw.keyspace(name).convert(|raw| Ok(Typed::new(raw)))
     }
 }
 
