@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use comfy_table::Table;
 use ringkv_admin::Replies;
 use ringkv_admin::health::{Cause, Health, ShardHealth, ShardState, Verdict, answers, notes};
-use ringkv_admin::overview::{is_large, places};
+use ringkv_admin::overview::{Totals, is_large, places};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -157,18 +157,9 @@ fn shard_json(shard: &ShardHealth) -> Value {
     })
 }
 
-/// The totals over one store's replicas.
-#[derive(Default)]
-struct StoreTotals {
-    replicas: usize,
-    leaders: usize,
-    lag_entries_max: Option<u64>,
-    problems: BTreeSet<Cause>,
-}
-
 /// Builds a table with one row per store. The counts leave out the meta group.
 pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Table {
-    let mut totals: BTreeMap<StoreId, StoreTotals> = BTreeMap::new();
+    let mut totals: BTreeMap<StoreId, Totals> = BTreeMap::new();
     for shard in &health.shards {
         for replica in &shard.replicas {
             let store = totals.entry(replica.store).or_default();
