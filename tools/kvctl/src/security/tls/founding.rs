@@ -88,7 +88,8 @@ fn load(dir: &Path) -> anyhow::Result<Identity> {
     Ok(Bundle::read(dir)?.load(now_s())?.identity)
 }
 
-fn node_dialer(identity: Identity) -> Dialer {
+/// Returns a dialer that authenticates with a node's certificate.
+pub fn node_dialer(identity: Identity) -> Dialer {
     Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_identity(tokio::sync::watch::channel(identity).1)
 }
 

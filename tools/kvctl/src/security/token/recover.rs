@@ -7,17 +7,17 @@ use anyhow::{Context, bail};
 use clap::Args;
 use ringkv::Credential;
 use ringkv_net::tls::Identity;
-use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_net::{admin, unique_id};
 use ringkv_pki::{Bundle, Member, Trust, now_s};
 use ringkv_shard::data_dir::{self, IDENTITY_FILE};
 use ringkv_shard::map_file::decode_node_copy;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::msg::admin::AdminReply;
 use ringkv_wire::ring::topology::ClusterMap;
-use tokio::sync::watch;
 
 use super::{NewToken, create};
 use crate::ClusterArgs;
+use crate::security::tls::founding::node_dialer;
 
 /// The validity of the certificate that the command issues to itself. It never leaves the process.
 const CERTIFICATE_LIFETIME_S: u64 = 3600;
@@ -44,7 +44,7 @@ pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()>
     let member = load_member(&recover.data_dir, &map)?;
     let pins = identity.pins.to_vec();
     let identity = Identity { membership: Some(Arc::new(member)), ..identity };
-    let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_identity(watch::channel(identity).1);
+    let dialer = node_dialer(identity);
     let seeds = match args.names_cluster() {
         true => args.check_one_cluster().await.and_then(|()| args.seed_addresses())?,
         false => map.nodes.iter().filter(|it| !map.is_expelled(it.id)).map(|it| it.address.clone()).collect(),
