@@ -386,6 +386,11 @@ fn print_best_effort(line: impl std::fmt::Display) {
     let _best_effort = writeln!(io::stdout(), "{line}");
 }
 
+/// Reads a text file. The error names the file.
+fn read_text(path: &std::path::Path) -> anyhow::Result<String> {
+    anyhow::Context::with_context(std::fs::read_to_string(path), || format!("cannot read {}", path.display()))
+}
+
 /// Returns the build directory that contains this executable, usually `target`. Falls back to the temporary directory
 /// if the build directory is not writable.
 fn build_dir() -> PathBuf {

@@ -99,8 +99,7 @@ pub(super) async fn await_waiting_node(data_dir: &Path, args: &ClusterArgs) -> a
     let dir = data_dir.display();
     // A node that is starting replaces the files, so each attempt reads them again.
     let attempt = async || {
-        let path = folder.join(ADDRESS_FILE);
-        let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = crate::read_text(&folder.join(ADDRESS_FILE))?;
         let identity = load(&folder)?;
         let address: Address = text.parse()?;
         match fetch_map(&node_dialer(identity.clone()), &address, Default::default()).await {

@@ -41,7 +41,7 @@ pub async fn run(args: &ClusterArgs, files: &[PathBuf], ca: Option<&Path>, force
     let old = files.iter().map(Credential::from_file).collect::<Result<Vec<_>, _>>()?;
     let (authorities, cluster) = match ca {
         Some(path) => {
-            let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+            let text = crate::read_text(path)?;
             ringkv_pki::pins_of(&text, &path.display().to_string())?;
             (CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect(), Cluster::connect(args).await)
         }

@@ -69,8 +69,7 @@ fn node_certificate(tls_dir: Option<&Path>, map: &ClusterMap) -> anyhow::Result<
 
 /// Returns the key of the node in `data_dir`, with the members of its `map`.
 fn load_member(data_dir: &Path, map: &ClusterMap) -> anyhow::Result<Member> {
-    let path = data_dir.join(IDENTITY_FILE);
-    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = crate::read_text(&data_dir.join(IDENTITY_FILE))?;
     let identity = data_dir::Identity::decode(&text)?;
     let member = Member::new(false)?;
     let id = identity.membership.context("the node has not joined a cluster yet")?.node;

@@ -1,7 +1,6 @@
 //! The demo's input data: a file of `key<TAB>value` lines, or the built-in license text.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -30,7 +29,7 @@ impl Input {
 
     /// Reads a file of `key<TAB>value` lines. If a key is repeated, its last value is used.
     pub fn read(path: &Path) -> anyhow::Result<Input> {
-        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = crate::read_text(path)?;
         let mut pairs = BTreeMap::new();
         for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.is_empty()) {
             let at = || format!("{}:{number}", path.display());
@@ -74,7 +73,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("input.tsv");
         let read = |text: &str| {
-            fs::write(&path, text).unwrap();
+            std::fs::write(&path, text).unwrap();
             Input::read(&path).map(|input| input.pairs)
         };
         let pairs = read("b\t2\na\t1 \u{fc}\n\nb\t3\tx\n").unwrap();
