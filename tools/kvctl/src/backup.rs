@@ -25,7 +25,7 @@ use ringkv_backup::{Jobs, location};
 use ringkv_process::errln;
 use serde_json::{Value, json};
 
-use crate::output::{count, escaped, names, print_result, progress_bar, table, word};
+use crate::output::{count, escaped, names, print_result, progress_bar, strings, table, word};
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use arguments::{CreateArgs, Location, PruneArgs, RestoreArgs, Selection, Transfer};
 
@@ -296,8 +296,7 @@ async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitC
         true => Pruned { abandoned: plan.abandoned.clone(), freed_bytes: 0 },
         false => prune::prune(&repository, &plan).await?,
     };
-    let [kept, deleted, abandoned] =
-        [&plan.kept, &plan.expired, &abandoned].map(|ids| Vec::from_iter(ids.iter().map(BackupId::to_string)));
+    let [kept, deleted, abandoned] = [&plan.kept, &plan.expired, &abandoned].map(strings);
     let number = count(deleted.len(), "backup");
     let rest = kept.len();
     let summary = match dry_run {

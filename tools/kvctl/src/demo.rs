@@ -287,7 +287,7 @@ fn remove_stale_dirs(demos: &Path) {
 fn keep_instructions(cluster: &Cluster) -> String {
     let seeds = strings(cluster.addresses());
     let exe = std::env::current_exe().map_or_else(|_| "kvctl".to_owned(), |exe| exe.display().to_string());
-    let pids: Vec<String> = cluster.nodes().iter().filter_map(Node::pid).map(|pid| pid.to_string()).collect();
+    let pids = strings(cluster.nodes().iter().filter_map(Node::pid));
     let first = seeds.first().cloned().unwrap_or_default();
     format!(
         "  The nodes are still running. Their data and logs are in {}. Try:\n\n    \

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::tls::{Chains, repin};
 use crate::manage::cluster::parse_millis;
-use crate::output::{or_dash, print_result, table, time_text};
+use crate::output::{or_dash, print_result, strings, table, time_text};
 use crate::{ClusterArgs, refused};
 
 #[derive(Debug, Subcommand)]
@@ -160,7 +160,7 @@ async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
         let expired = token.has_expired(now_ms);
         let created_ms = Some(*created_ms).filter(|&ms| ms > 0);
         let expires = expires_ms.map_or("never".into(), |ms| time_text(ms) + if expired { " (expired)" } else { "" });
-        let texts: Vec<String> = grants.iter().map(Grant::to_string).collect();
+        let texts = strings(grants);
         let notes =
             [joins_left.map(|joins| format!("joins left: {joins}")), origin.map(|it| format!("stems from {it}"))];
         let notes = Vec::from_iter(notes.into_iter().flatten()).join(", ");

@@ -83,7 +83,7 @@ impl Console<'_> {
         let health = self.survey.health.shards.iter().find(|health| health.id == self.target.shard.id);
         let needs_leader = !matches!(call, Call::Read(level) if level.allows_stale());
         let leader = health.and_then(|health| health.leader).filter(|_| needs_leader);
-        let is_silent = |store: &StoreId| !self.survey.replies.get(store).is_some_and(Result::is_ok);
+        let is_silent = |store: &StoreId| self.survey.status(*store).is_none();
         stores.sort_by_cached_key(|store| (is_silent(store), Some(*store) != leader, rand::random::<u32>()));
         stores.extend(stores.is_empty().then(|| StoreId::new(0, 0)));
         stores

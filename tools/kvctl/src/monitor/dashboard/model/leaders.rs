@@ -137,10 +137,7 @@ impl LeaderTracker {
     pub fn urgent_stores(&self, now_ms: u64, survey: &Survey) -> BTreeSet<StoreId> {
         let electing =
             survey.map.shards.iter().filter(|shard| self.has_lost_leader_within(now_ms, shard.id, URGENT_MS));
-        electing
-            .flat_map(|shard| shard.stores())
-            .filter(|id| survey.replies.get(id).is_some_and(Result::is_ok))
-            .collect()
+        electing.flat_map(|shard| shard.stores()).filter(|&id| survey.status(id).is_some()).collect()
     }
 
     /// A loss counts as recent for as long as it awaits reports.

@@ -78,7 +78,7 @@ impl View<'_> {
 
     fn node(&self, info: &NodeInfo, (replicas, leaders): (usize, usize)) -> Node {
         let Survey { map, replies, .. } = self.survey;
-        let reports = || info.store_ids().filter_map(|store| replies.get(&store)?.as_ref().ok());
+        let reports = || info.store_ids().filter_map(|store| self.survey.status(store));
         let traffic = || info.store_ids().filter_map(|store| self.traffic.store(store));
         let error = info.store_ids().find_map(|store| match replies.get(&store)? {
             Ok(status) => {
