@@ -21,6 +21,7 @@ fn small_fleet_grows_answers_the_tools_and_replaces_its_meta_leader() {
     let steps = report["runs"][0]["steps"].as_array().unwrap();
     let figure = |step: &str, name: &str| steps.iter().find(|row| row["step"] == step).unwrap()[name].as_u64().unwrap();
     assert_eq!(figure("found", "confirmed_stores"), 18);
+    assert!(figure("join", "data_node_cpu_ms") > 0);
     assert_eq!(figure("keyspaces", "succeeded"), 8);
     assert!(figure("rebalance", "emptiest_node_percent") >= 80);
     assert!(figure("snapshot", "rounds") > 0);

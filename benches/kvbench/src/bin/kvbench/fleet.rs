@@ -1,7 +1,8 @@
 //! `kvbench fleet`: the control plane of a large cluster, on one machine.
 //!
-//! Three real nodes host the meta group, and [`hollow`] processes play all other nodes, as in Kubernetes' Kubemark.
-//! [`processes`] starts both kinds, [`steps`] disturbs and measures them, and [`report`] presents the results.
+//! Three real nodes host the meta group, and a real [`data_node`] serves a load. [`hollow`] processes play all other
+//! nodes, as in Kubernetes' Kubemark.
+//! [`processes`] starts them, [`steps`] disturbs and measures them, and [`report`] presents the results.
 
 use std::path::{Path, PathBuf};
 
@@ -13,6 +14,7 @@ use ringkv_process::signals::ShutdownSignals;
 use crate::output;
 
 mod connection;
+mod data_node;
 mod founding;
 pub mod hollow;
 mod processes;
@@ -28,12 +30,13 @@ const ZONE_NODES_MIN: u16 = 3;
 
 /// Runs the control plane of a large cluster on this machine, and measures its meta leader
 ///
-/// Three real nodes host the meta group. All other nodes are hollow: they speak the real protocol and report 128 GiB
-/// of user data per store, but store nothing. The run creates keyspaces, adds nodes, kills a node, a zone and all
-/// nodes, takes a snapshot, runs kvctl, and kills the meta leader. It prints a Markdown table.
+/// Three real nodes host the meta group, and a fourth one serves a checked load. All other nodes are hollow: they speak
+/// the real protocol and report 128 GiB of user data per store, but store nothing. The run creates keyspaces, adds
+/// nodes, kills a node, a zone and all nodes, takes a snapshot, runs kvctl, and kills the meta leader. It prints a
+/// Markdown table.
 ///
-/// Exit code: 0 if every step succeeded with all stores confirmed, and the meta group had no needless election,
-/// 1 if not, 2 if the run could not start. A failed run keeps the logs.
+/// Exit code: 0 if every step succeeded with all stores confirmed, the load was served, and the meta group had no
+/// needless election, 1 if not, 2 if the run could not start. A failed run keeps the logs.
 #[derive(Debug, Clone, clap::Args)]
 pub struct FleetArgs {
     /// Hollow nodes that found the cluster, at least 3 per zone.
@@ -122,7 +125,7 @@ pub async fn run(args: &FleetArgs) -> anyhow::Result<bool> {
     let svg = args.svg.iter().try_for_each(|path| output::write(path, |to| report.write_svg(to)));
 
     if let Some(mut fleet) = last.ok().flatten().filter(|_| args.keep) {
-        fleet.start_meta_nodes()?;
+        fleet.start_real_nodes()?;
         errln!("kvbench: the cluster runs until Ctrl-C; try `kvctl {} status`", fleet.kvctl_flags().join(" "));
         signals.next().await;
     }

@@ -1,4 +1,4 @@
-//! Founds the cluster in the role of the real nodes' seed. A kvnode without `--meta-only` can thus be measured too.
+//! Founds the cluster in the role of the real nodes' seed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -68,13 +68,10 @@ pub fn first_map(
     hollow: &[NodeProfile],
     credential: Option<&Credential>,
 ) -> anyhow::Result<ClusterMap> {
-    let meta_nodes = real.iter().map(|profile| NodeProfile { meta_only: true, ..profile.clone() });
-    let founders = Vec::from_iter(meta_nodes.chain(hollow.iter().cloned()));
+    let founders = [real, hollow].concat();
     let admin_token = credential.map(|credential| Token::from_bytes(credential.token()).hash());
     let options = InitOptions { admin_token, ..InitOptions::default() };
     let mut map = ringkv_core::meta::found(ClusterId(rand::random()), &founders, &options)?;
-    // A kvnode without the flag tries to move the meta group away. It stays, because no hollow replica catches up.
-    map.nodes.iter_mut().zip(real).for_each(|(node, profile)| node.meta_only = profile.meta_only);
     let default = map.keyspaces.first().context("the map has no keyspace")?.clone();
     for number in 0..LIMITED_KEYSPACES {
         let name = format!("tenant{number}");

@@ -30,6 +30,7 @@ mod requests;
 mod status;
 mod store;
 
+use super::data_node;
 use super::founding::META_NODES;
 use node::Node;
 
@@ -76,7 +77,8 @@ pub struct Progress {
     /// The range of the numbers of nodes that the gossip of one node calls down.
     pub fewest_down: usize,
     pub most_down: usize,
-    /// The following four describe the newest map, without the meta group.
+    /// The following five describe the newest map, without the meta group.
+    pub has_data_node: bool,
     pub unsettled_shards: usize,
     pub dead_nodes: usize,
     pub dead_replicas: usize,
@@ -177,6 +179,7 @@ impl Shared {
         let dead = Vec::from_iter(map.nodes.iter().filter(|node| node.state == NodeState::Dead).map(|node| node.id));
         let mut progress = self.progress.borrow_mut();
         progress.unsettled_shards = shards().filter(|shard| shard.state != ShardState::Settled).count();
+        progress.has_data_node = map.nodes.iter().any(|node| node.name == data_node::NAME);
         progress.dead_nodes = dead.len();
         progress.dead_replicas = shards().flat_map(|shard| shard.stores()).filter(|it| dead.contains(&it.node)).count();
 

@@ -1,4 +1,4 @@
-//! The processes of one fleet: three real nodes, and groups of hollow nodes.
+//! The processes of one fleet: three real meta nodes, one real data node, and groups of hollow nodes.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,6 +17,7 @@ use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile};
 
 use super::FleetArgs;
 use super::connection::Tls;
+use super::data_node::Load;
 use super::founding::{self, CREDENTIAL_FILE, META_NODES, TLS_DIR};
 use super::hollow::{MAP_FILE, Progress, Spec};
 
@@ -46,11 +47,12 @@ pub struct Group {
 
 pub struct Fleet {
     pub args: FleetArgs,
-    pub real: Cluster,
+    pub meta: Cluster,
+    /// The real data node and its load, once the hollow nodes have founded the cluster.
+    pub data: Option<Cluster>,
+    pub load: Option<Load>,
     pub groups: Vec<Group>,
     pub credential: Option<Credential>,
-    /// Whether kvnode has `--meta-only`. Otherwise the meta group wants 5 voters, and the cluster is never healthy.
-    pub has_meta_nodes: bool,
     ports: Vec<Port>,
 }
 
@@ -63,20 +65,17 @@ impl Fleet {
     /// Prepares a fleet in the new folder `dir`, and starts nothing.
     pub fn new(args: FleetArgs, dir: PathBuf) -> anyhow::Result<Fleet> {
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let kvnode = args.program("kvnode")?;
-        let help = Command::new(&kvnode).arg("--help").output().context("cannot run kvnode")?;
-        let has_meta_nodes = String::from_utf8_lossy(&help.stdout).contains("--meta-only");
         let ports = Port::reserve_block(args.nodes + args.joins())?;
         let credential = args.tls.then(|| founding::create_secrets(&dir)).transpose()?;
-        let mut real = Cluster::new(kvnode, dir.clone(), META_NODES)?;
-        real.options.ignores_terminal = true;
-        real.set_config("[store]\ndisk_reserve_mib = 256\n")?;
-        real.set_flag("--memory", "2GiB");
-        real.set_flag("--seeds", ports[usize::from(args.nodes) - 1].address().to_string());
+        let mut meta = Cluster::new(args.program("kvnode")?, dir.clone(), META_NODES)?;
+        meta.options.ignores_terminal = true;
+        meta.set_config("[store]\ndisk_reserve_mib = 256\n")?;
+        meta.set_flag("--memory", "2GiB");
+        meta.set_flag("--seeds", ports[usize::from(args.nodes) - 1].address().to_string());
         if args.tls {
-            real.set_flag("--tls-dir", dir.join(TLS_DIR));
+            meta.set_flag("--tls-dir", dir.join(TLS_DIR));
         }
-        Ok(Fleet { args, real, groups: Vec::new(), credential, has_meta_nodes, ports })
+        Ok(Fleet { args, meta, data: None, load: None, groups: Vec::new(), credential, ports })
     }
 
     pub fn data_bytes(&self) -> u64 {
@@ -92,16 +91,16 @@ impl Fleet {
         self.add_groups(Part::Victim, victim)?;
         self.add_groups(Part::Joiner, joiners)?;
 
-        self.start_meta_nodes()?;
-        let tls = self.args.tls.then(|| Tls::load(&self.real.dir().join(TLS_DIR))).transpose()?;
+        self.start_real_nodes()?;
+        let tls = self.args.tls.then(|| Tls::load(&self.meta.dir().join(TLS_DIR))).transpose()?;
         let joins = founding::await_meta_nodes(self.ports[staying.len()].address(), tls.as_ref());
         let real = tokio::time::timeout(START_TIMEOUT, joins).await;
-        self.real.check_running()?;
+        self.meta.check_running()?;
         let real = real.context("the real nodes have not asked to join")??;
-        let map = Arc::new(founding::first_map(self.real.dir(), &real, founders, self.credential.as_ref())?);
+        let map = Arc::new(founding::first_map(self.meta.dir(), &real, founders, self.credential.as_ref())?);
         let mut message = Vec::new();
         MetaMessage::Map(map.clone()).encode(&mut message);
-        fs::write(self.real.dir().join(MAP_FILE), message)?;
+        fs::write(self.meta.dir().join(MAP_FILE), message)?;
         self.start_groups(|group| group.part == Part::Victim)?;
         Ok(map)
     }
@@ -114,7 +113,7 @@ impl Fleet {
         profile.rack = zone_name(at as u32 % u32::from(self.args.zones) + 1);
         profile.incarnation = Incarnation(rand::random());
         if self.args.tls {
-            let dir = self.real.dir().join(&profile.name);
+            let dir = self.meta.dir().join(&profile.name);
             let member = Member::new(true)?;
             fs::create_dir(&dir)?;
             member.save(&dir, profile.incarnation)?;
@@ -136,7 +135,7 @@ impl Fleet {
             let of_zone = Vec::from_iter(nodes.iter().filter(|node| node.rack == zone).cloned());
             for nodes in of_zone.chunks(nodes_max as usize) {
                 let spec = Spec {
-                    dir: self.real.dir().to_owned(),
+                    dir: self.meta.dir().to_owned(),
                     name: format!("{zone}-group{}", self.groups.len()),
                     nodes: nodes.to_vec(),
                     data_bytes: self.data_bytes(),
@@ -149,11 +148,13 @@ impl Fleet {
     }
 
     /// Starts the real nodes that are stopped.
-    pub fn start_meta_nodes(&mut self) -> anyhow::Result<()> {
-        let role = if self.has_meta_nodes { "--meta-only" } else { "--weight=0" };
+    pub fn start_real_nodes(&mut self) -> anyhow::Result<()> {
+        for data in self.data.iter_mut().filter(|data| data.running().count() == 0) {
+            data.start(1)?;
+        }
         for number in 1..=u32::from(META_NODES) {
-            if self.real.node(number).pid().is_none() {
-                self.real.start_with(number, &[role, "--rack", &zone_name(number)])?;
+            if self.meta.node(number).pid().is_none() {
+                self.meta.start_with(number, &["--meta-only", "--rack", &zone_name(number)])?;
             }
         }
         Ok(())
@@ -168,14 +169,15 @@ impl Fleet {
             fs::write(spec.path("progress"), serde_json::to_vec(&Progress::default())?)?;
             let mut command = Command::new(std::env::current_exe()?);
             command.arg("hollow").arg(spec.path("spec"));
-            group.process = Some(Process::spawn_with(command, &spec.path("log"), self.real.options)?);
+            group.process = Some(Process::spawn_with(command, &spec.path("log"), self.meta.options)?);
         }
         Ok(())
     }
 
     /// Returns the progress of each running group. Fails if any process has exited by itself.
     pub fn progress(&mut self) -> anyhow::Result<Vec<Progress>> {
-        self.real.check_running()?;
+        self.meta.check_running()?;
+        self.data.iter_mut().try_for_each(Cluster::check_running)?;
         let mut all = Vec::new();
         for group in &mut self.groups {
             let Some(process) = &mut group.process else { continue };
@@ -195,11 +197,16 @@ impl Fleet {
     pub fn killed_nodes(&self) -> usize {
         let killed = self.groups.iter().filter(|group| group.spec.boot > 0 && group.process.is_none());
         let hollow: usize = killed.map(|group| group.spec.nodes.len()).sum();
-        hollow + usize::from(META_NODES) - self.real.running().count()
+        hollow + usize::from(META_NODES) - self.meta.running().count()
     }
 
     pub fn seeds(&self) -> Vec<Address> {
-        self.real.running().map(|node| node.address.into()).collect()
+        self.meta.running().map(|node| node.address.into()).collect()
+    }
+
+    /// Returns the value of `--seeds`.
+    pub fn seed_list(&self) -> String {
+        Vec::from_iter(self.seeds().iter().map(Address::to_string)).join(",")
     }
 
     /// Returns the administrator's dialer.
@@ -209,9 +216,8 @@ impl Fleet {
 
     /// Returns the flags with which kvctl reaches the cluster.
     pub fn kvctl_flags(&self) -> Vec<String> {
-        let seeds = Vec::from_iter(self.seeds().iter().map(Address::to_string));
-        let mut flags = vec![format!("--seeds={}", seeds.join(","))];
-        let file = self.real.dir().join(CREDENTIAL_FILE);
+        let mut flags = vec![format!("--seeds={}", self.seed_list())];
+        let file = self.meta.dir().join(CREDENTIAL_FILE);
         flags.extend(self.args.tls.then(|| format!("--credential-file={}", file.display())));
         flags
     }

@@ -79,7 +79,7 @@ impl Report {
     pub fn new(FleetArgs { stores, zones, tls, .. }: &FleetArgs) -> Report {
         let cpu = HostInfo::detect(None).cpu;
         let security = if *tls { "with TLS" } else { "without TLS" };
-        let conditions = format!("{cpu}; 3 real nodes; hollow nodes with {stores} stores in {zones} zones; {security}");
+        let conditions = format!("{cpu}; 4 real nodes; hollow nodes with {stores} stores in {zones} zones; {security}");
         Report { conditions, runs: Vec::new(), failures: Vec::new() }
     }
 

@@ -26,7 +26,7 @@ use script::Script;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Step {
-    /// Founds the cluster, and waits until all shards have settled
+    /// Founds the cluster, waits until all shards have settled, and adds the real data node
     #[default]
     Found,
     /// Does nothing
@@ -87,12 +87,12 @@ struct Sample {
 impl Sample {
     async fn take(fleet: &Fleet) -> Sample {
         let cpu_of = |node: &Node| Some((node.number, node.process()?.cpu_seconds().ok()?));
-        let cpu_s = fleet.real.running().filter_map(cpu_of).collect();
+        let cpu_s = fleet.meta.running().filter_map(cpu_of).collect();
         let status = async |number: u32| {
             let json = status_json(fleet, number).await.ok()?;
             Some((number, ringkv_admin::parse_status(&json).ok()?))
         };
-        let statuses = join_all(fleet.real.running().map(|node| status(node.number))).await;
+        let statuses = join_all(fleet.meta.running().map(|node| status(node.number))).await;
         Sample { cpu_s, statuses: statuses.into_iter().flatten().collect() }
     }
 
@@ -118,7 +118,7 @@ impl Sample {
 
 /// Fetches the whole status of a real node's store.
 async fn status_json(fleet: &Fleet, number: u32) -> anyhow::Result<String> {
-    let address = fleet.real.node(number).address.into();
+    let address = fleet.meta.node(number).address.into();
     Ok(fetch_status(&fleet.dialer(), &address, ClusterId::default(), StoreId::new(number, 0)).await?)
 }
 
@@ -177,7 +177,7 @@ fn measure(fleet: &mut Fleet, before: &Sample, after: &Sample, row: &mut Row) ->
     row.leader_cpu_s = cpu_s(after) - cpu_s(before);
     row.controller_passes = after.passes(node).map(|passes| passes.saturating_sub(before.passes(node).unwrap_or(0)));
     row.confirmed_stores = confirmed_by(&fleet.progress()?, node);
-    let process = fleet.real.node(node).process().context("the meta leader has exited")?;
+    let process = fleet.meta.node(node).process().context("the meta leader has exited")?;
     row.leader_resident_mib = process.memory_kib("VmRSS")? >> 10;
     after.leader().map(drop).context("no real node answers as the meta leader")
 }

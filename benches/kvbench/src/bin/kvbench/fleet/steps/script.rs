@@ -13,6 +13,7 @@ use ringkv_wire::ring::topology::{ClusterSettings, DEFAULT_POOL};
 use tokio::time::sleep;
 
 use super::{Sample, Step, confirmed_by, status_json};
+use crate::fleet::data_node::{self, Load};
 use crate::fleet::founding::META_NODES;
 use crate::fleet::hollow::{PROGRESS_INTERVAL, Progress, STATUS_FILE};
 use crate::fleet::processes::{Fleet, Part, zone_name};
@@ -50,7 +51,7 @@ impl<'a> Script<'a> {
 
     /// Runs `step`, and returns the number of hollow stores once all are confirmed.
     pub async fn run(&mut self, step: Step) -> anyhow::Result<usize> {
-        let has_meta_nodes = self.fleet.has_meta_nodes;
+        let cpu_s = self.data_node_cpu_s();
         match step {
             Step::Found => self.found().await?,
             Step::Idle | Step::IdleAgain => sleep(Duration::from_secs(self.fleet.args.idle_seconds.into())).await,
@@ -61,7 +62,8 @@ impl<'a> Script<'a> {
             Step::KillZone => self.kill_zone().await?,
             Step::RestartZone => self.restart().await?,
             Step::ColdStart => {
-                (1..=u32::from(META_NODES)).for_each(|node| self.fleet.real.kill(node));
+                (1..=u32::from(META_NODES)).for_each(|node| self.fleet.meta.kill(node));
+                self.fleet.data.iter_mut().for_each(|data| data.kill(1));
                 self.fleet.groups.iter_mut().for_each(|group| group.process = None);
                 self.restart().await?;
             }
@@ -69,19 +71,43 @@ impl<'a> Script<'a> {
                 let outcome = self.snapshot().await;
                 self.failures.extend(outcome.err().map(|error| format!("{error:#}")));
             }
-            Step::Status => self.survey("status", if has_meta_nodes { &[0] } else { &[0, 1] }).await?,
+            Step::Status => self.survey("status", &[0]).await?,
             // The doctor rightly warns that the real nodes share a machine.
             Step::Doctor => self.survey("doctor", &[0, 1]).await?,
-            Step::CanStop if has_meta_nodes => self.survey("node can-stop --rack zone1", &[0]).await?,
-            Step::CanStop => self.survey("node can-stop hollow4", &[0]).await?,
-            Step::KillLeader => self.fleet.real.kill(self.leader),
+            Step::CanStop => self.survey("node can-stop --rack zone1", &[0]).await?,
+            Step::KillLeader => self.fleet.meta.kill(self.leader),
         }
-        self.await_confirmation().await
+        let confirmed = self.await_confirmation().await?;
+        self.check_load(step).await?;
+        let earlier_s = if step == Step::ColdStart { 0.0 } else { cpu_s };
+        self.figures.insert("data_node_cpu_ms", (1e3 * (self.data_node_cpu_s() - earlier_s)) as u64);
+        Ok(confirmed)
+    }
+
+    fn data_node_cpu_s(&self) -> f64 {
+        let process = self.fleet.data.as_ref().and_then(|data| data.node(1).process());
+        process.and_then(|process| process.cpu_seconds().ok()).unwrap_or(0.0)
+    }
+
+    /// Waits until the load has read all keys again. Only a cold start may fail its calls.
+    async fn check_load(&mut self, step: Step) -> anyhow::Result<()> {
+        self.awaited = "the data node has served all keys of the load";
+        let load = self.fleet.load.as_ref().context("the load has not started")?;
+        let rounds = load.totals().rounds + data_node::KEYS;
+        while load.totals().rounds < rounds {
+            sleep(PROGRESS_INTERVAL).await;
+        }
+        let totals = std::mem::take(&mut *load.totals());
+        self.figures.insert("longest_call_ms", totals.longest_call.as_millis() as u64);
+        let problems = totals.error.filter(|_| step != Step::ColdStart).into_iter().chain(totals.wrong_value);
+        self.failures.extend(problems.map(|problem| format!("the load has failed: {problem}")));
+        Ok(())
     }
 
     async fn found(&mut self) -> anyhow::Result<()> {
         let map = self.fleet.found().await?;
-        self.figures.insert("shards", map.shard_count(DEFAULT_POOL) as u64);
+        let shards = map.shard_count(DEFAULT_POOL) as u64;
+        self.figures.insert("shards", shards);
         self.figures.insert("data_tib", self.fleet.data_bytes() >> 40);
         // Thousands of stores that redial nodes without a map would leave the seed no CPU time to deliver it.
         let preferred = map.shard(ShardId::META).and_then(|shard| shard.stores().next());
@@ -89,8 +115,27 @@ impl<'a> Script<'a> {
         self.fleet.start_groups(|group| group.part == Part::Founder)?;
         self.await_confirmation().await?;
         let status = status_json(self.fleet, 1).await?;
-        std::fs::write(self.fleet.real.dir().join(STATUS_FILE), status)?;
+        std::fs::write(self.fleet.meta.dir().join(STATUS_FILE), status)?;
+        self.await_rest().await?;
+        self.add_data_node(self.fleet.data_bytes() / shards).await?;
         self.await_rest().await
+    }
+
+    /// Lets the real data node join, creates its keyspace, and starts the load.
+    async fn add_data_node(&mut self, shard_bytes: u64) -> anyhow::Result<()> {
+        self.fleet.data = Some(data_node::prepare(self.fleet, shard_bytes)?);
+        self.fleet.start_real_nodes()?;
+        self.await_all("the map lists the data node", |group| group.has_data_node).await?;
+        self.await_health().await?;
+        let create = format!("keyspace create {} --replicas 1 --shards {}", data_node::NAME, data_node::SHARDS);
+        self.kvctl(&create, &[0]).await?;
+        let client = self.client().await?.keyspace(data_node::NAME).await?;
+        self.fleet.load = Some(Load::start(client));
+        Ok(())
+    }
+
+    async fn client(&self) -> ringkv::Result<ringkv::Client> {
+        ringkv::Client::builder().seeds(self.fleet.seeds()).credential(self.fleet.credential.clone()).connect().await
     }
 
     /// Waits until all real nodes have the first map and `node` leads them, and returns its term.
@@ -148,7 +193,7 @@ impl<'a> Script<'a> {
     async fn kill_zone(&mut self) -> anyhow::Result<()> {
         let follower = if self.leader == 3 { 2 } else { 3 };
         let zone = zone_name(follower);
-        self.fleet.real.kill(follower);
+        self.fleet.meta.kill(follower);
         self.fleet.groups.iter_mut().filter(|group| group.zone == zone).for_each(|group| group.process = None);
         let killed = self.fleet.killed_nodes();
         self.figures.insert("nodes_down", killed as u64);
@@ -160,23 +205,24 @@ impl<'a> Script<'a> {
     /// Starts the nodes that were killed, except the one that the step `kill-node` has lost.
     async fn restart(&mut self) -> anyhow::Result<()> {
         let is_victim_dead = self.fleet.args.steps.is_empty() || self.fleet.args.steps.contains(&Step::KillNode);
-        self.fleet.start_meta_nodes()?;
+        self.fleet.start_real_nodes()?;
         self.fleet.start_groups(|group| group.spec.boot > 0 && !(group.part == Part::Victim && is_victim_dead))?;
         self.await_confirmation().await?;
         let killed = self.fleet.killed_nodes();
         self.await_all("gossip calls the zone alive", |group| group.most_down <= killed).await?;
         self.await_rest().await?;
-        if self.fleet.has_meta_nodes {
-            self.awaited = "the cluster is healthy";
-            let builder = Admin::builder().seeds(self.fleet.seeds()).credential(self.fleet.credential.clone());
-            builder.connect().await?.wait_until_healthy(PATIENCE).await?;
-        }
+        self.await_health().await
+    }
+
+    async fn await_health(&mut self) -> anyhow::Result<()> {
+        self.awaited = "the cluster is healthy";
+        let builder = Admin::builder().seeds(self.fleet.seeds()).credential(self.fleet.credential.clone());
+        builder.connect().await?.wait_until_healthy(PATIENCE).await?;
         Ok(())
     }
 
     async fn snapshot(&mut self) -> anyhow::Result<()> {
-        let builder = ringkv::Client::builder().seeds(self.fleet.seeds());
-        let client = builder.credential(self.fleet.credential.clone()).connect().await?;
+        let client = self.client().await?;
         let snapshot = client.snapshot().timeout(PATIENCE).await;
         let progress = self.fresh_progress().await?;
         let rounds = BTreeSet::from_iter(progress.iter().flat_map(|group| &group.pins));
@@ -205,7 +251,7 @@ impl<'a> Script<'a> {
         let output = kvctl.output().await.context("cannot run kvctl")?;
         let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         let name = format!("kvctl-{}-{}-down.log", command.replace(' ', "-"), self.fleet.killed_nodes());
-        std::fs::write(self.fleet.real.dir().join(&name), &text)?;
+        std::fs::write(self.fleet.meta.dir().join(&name), &text)?;
         let is_expected = output.status.code().is_some_and(|code| codes.contains(&code));
         let first_line = text.lines().next().unwrap_or_default();
         ensure!(is_expected, "`kvctl {command}` has ended with {}: {first_line} (see {name})", output.status);
@@ -245,7 +291,7 @@ impl<'a> Script<'a> {
     async fn await_confirmation(&mut self) -> anyhow::Result<usize> {
         self.awaited = "one meta leader has confirmed the reports of all stores";
         let stores = self.fleet.running_stores();
-        let nodes = Vec::from_iter(self.fleet.real.running().map(|node| node.number));
+        let nodes = Vec::from_iter(self.fleet.meta.running().map(|node| node.number));
         self.poll(|progress| nodes.iter().any(|&node| confirmed_by(progress, node) == stores)).await.map(|_| stores)
     }
 
@@ -262,14 +308,7 @@ impl<'a> Script<'a> {
     }
 
     async fn await_rest(&mut self) -> anyhow::Result<()> {
-        let has_meta_nodes = self.fleet.has_meta_nodes;
-        let is_at_rest = |plan: &PlanReport| {
-            if has_meta_nodes {
-                plan.is_at_rest() && plan.obstacles.is_empty()
-            } else {
-                plan.moves().all(|step| step.shard == ShardId::META)
-            }
-        };
+        let is_at_rest = |plan: &PlanReport| plan.is_at_rest() && plan.obstacles.is_empty();
         self.await_plan("no move and no obstacle is left", is_at_rest).await
     }
 }
