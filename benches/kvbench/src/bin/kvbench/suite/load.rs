@@ -155,7 +155,7 @@ pub async fn measure(
     run(&bench, &workload(dataset, load, seconds * WARMUP_SHARE, 2 * seed)).await.context("in the warm-up")?;
     let cpu_seconds = || anyhow::Ok((servers.cpu_seconds()?, proxy.as_ref().map(Process::cpu_seconds).transpose()?));
     let before = cpu_seconds()?;
-    let report = run(&bench, &workload(dataset, load, seconds, 2 * seed + 1)).await?;
+    let report = run_with_probe(machine, &bench, &workload(dataset, load, seconds, 2 * seed + 1)).await?;
     if load.kind.writes() {
         // The cost of a write includes lagging replicas and compactions.
         servers.wait_until_idle(IDLE_WAIT).await?;
@@ -260,7 +260,18 @@ fn redis(address: &str, route: Route<'_>) -> anyhow::Result<RedisConnector> {
 
 /// Runs `workload`, and returns the report of its last phase. Fails if any call fails or returns a wrong result.
 pub async fn run(bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
-    let mut phases = bench.run(workload, &RunOptions::default()).await?.phases;
+    run_with(bench, workload, &RunOptions::default()).await
+}
+
+/// Like [`run`]. Beside writes to local servers, also measures the disk's own latency, which depends on the CPU load.
+pub async fn run_with_probe(machine: &Machine, bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
+    let uses_disk = machine.external.is_none() && workload.phases.iter().any(|phase| phase.kind.writes());
+    let probe_dir = uses_disk.then(|| machine.dir.path().to_owned());
+    run_with(bench, workload, &RunOptions { probe_dir, ..RunOptions::default() }).await
+}
+
+async fn run_with(bench: &Bench, workload: &Workload, options: &RunOptions) -> anyhow::Result<PhaseReport> {
+    let mut phases = bench.run(workload, options).await?.phases;
     let mut errors = Errors::default();
     phases.iter().for_each(|phase| errors.add(&phase.errors));
     ensure!(errors.absent + errors.wrong == 0, "{} keys were absent, and {} were wrong", errors.absent, errors.wrong);

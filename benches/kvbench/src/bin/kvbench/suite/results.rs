@@ -23,6 +23,8 @@ pub struct Sample {
     pub p99_us: f64,
     pub read_p99_us: Option<f64>,
     pub write_p99_us: Option<f64>,
+    /// The p99 of a write and sync of 4 KiB on the servers' disk, during the same run.
+    pub disk_p99_us: Option<f64>,
     /// The share of the time in which the host paused this machine, if kvbench could tell.
     pub stalled_percent: Option<f64>,
 }
@@ -43,6 +45,7 @@ impl Sample {
             // Calls that an open loop never sent have no kind, and count as reads unless only writes were sent.
             read_p99_us: p99(&reads).filter(|_| report.calls > writes.count()),
             write_p99_us: p99(writes),
+            disk_p99_us: report.noise.fdatasync_us.map(|syncs| syncs.p99),
             stalled_percent: report.noise.stalled_percent,
         }
     }
@@ -63,6 +66,7 @@ impl Sample {
             client_cpu_us: if_any(|run| run.client_cpu_us),
             read_p99_us: if_any(|run| run.read_p99_us),
             write_p99_us: if_any(|run| run.write_p99_us),
+            disk_p99_us: if_any(|run| run.disk_p99_us),
             stalled_percent: if_any(|run| run.stalled_percent),
         }
     }

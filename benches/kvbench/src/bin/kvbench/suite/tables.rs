@@ -81,7 +81,7 @@ fn goals(results: &Results, title: &str, group: Group, systems: &[System]) -> Op
             Some(figure) => format!("*{}*", formats[at](figure)),
             None => ABSENT.to_owned(),
         };
-        (0..GOALS.len()).map(cell).collect()
+        (0..GOALS.len()).map(cell).chain([sample.disk_p99_us.map_or(ABSENT.to_owned(), time)]).collect()
     };
     let mut lines = Vec::new();
     let mut dataset = None;
@@ -95,7 +95,8 @@ fn goals(results: &Results, title: &str, group: Group, systems: &[System]) -> Op
     }
     let goals = GOALS.iter().zip(formats).map(|(goal, format)| format!("**{}**", format(*goal)));
     lines.insert(0, std::iter::once("**Goal**".to_owned()).chain(goals).collect());
-    let header = [&dataset?.to_string(), "Reads/s", "Read p99", "Writes/s", "Write p99"].map(String::from);
+    let header =
+        [&dataset?.to_string(), "Reads/s", "Read p99", "Writes/s", "Write p99", "The disk's own p99"].map(String::from);
     Some(
         table(title, &header, lines.into_iter())?
             + "\nA figure in italics misses its goal, also if no higher rate was offered.\n",

@@ -149,6 +149,8 @@ impl Run {
             figure("Read p99 beside writes, against reads alone", beside_writes_us / alone_us, "x", None),
             figure("Write p99", writes.quantile_us(0.99) / 1e3, "ms", None),
         ];
+        let disk_p99_us = self.mixes.iter().filter_map(|mix| Some(mix.noise.fdatasync_us?.p99)).reduce(f64::max);
+        figures.extend(disk_p99_us.map(|us| figure("The disk's own p99 for a write and sync", us / 1e3, "ms", None)));
         let store = Stretches {
             long: after.stalls.over_500us - before.stalls.over_500us,
             late: Duration::from_nanos(after.stalls.late_ns - before.stalls.late_ns),
@@ -246,7 +248,8 @@ impl Suite<'_> {
         seed: u64,
     ) -> anyhow::Result<PhaseReport> {
         let bench = load::connect(self.machine, servers, Route::Usual, 1).await?;
-        let report = load::run(&bench, &load::workload(case.dataset, case.load, seconds, seed)).await?;
+        let workload = load::workload(case.dataset, case.load, seconds, seed);
+        let report = load::run_with_probe(self.machine, &bench, &workload).await?;
         bench.shutdown();
         Ok(report)
     }
