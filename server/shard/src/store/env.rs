@@ -2,6 +2,7 @@
 //!
 //! - `mailbox` carries the results of tasks to the event loop.
 //! - `loop_timing` has the loop's clock, lag and periodic tick.
+//! - `read_timer` shows slow reads.
 //! - `failures` times the reopening after storage errors.
 //! - `memory` follows the node's memory budget.
 //! - `names` words the log.
@@ -11,11 +12,13 @@ pub(super) mod loop_timing;
 pub(super) mod mailbox;
 mod memory;
 mod names;
+mod read_timer;
 
 use self::failures::Failures;
 use self::loop_timing::LoopTiming;
 use self::mailbox::{Mailbox, TaskResult};
 use self::memory::Memory;
+use self::read_timer::ReadTimer;
 use crate::config::StoreConfig;
 use crate::host::{HostExt, SharedHost, StoreDisk};
 use crate::node_context::NodeContext;
@@ -44,6 +47,7 @@ pub(super) struct Env {
     pub(super) context: Option<Rc<dyn NodeContext>>,
     pub(super) observer: Option<Rc<dyn StoreObserver>>,
     pub(super) mailbox: Mailbox,
+    pub(super) read_timer: Rc<ReadTimer>,
     pub(super) engine: Engine<StoreDisk>,
     pub(super) timing: LoopTiming,
     /// The commit time as of the last health tick.
@@ -82,6 +86,11 @@ impl Env {
     /// Spawns `task`. The event loop handles its result in a later iteration.
     pub(super) fn spawn(&self, task: impl Future<Output = TaskResult> + 'static) {
         self.host.spawn(self.mailbox.report(task));
+    }
+
+    /// Spawns a task that reads keys for a client. If such tasks take long, the store counts as slow.
+    pub(super) fn spawn_read(&self, task: impl Future<Output = TaskResult> + 'static) {
+        self.spawn(self.read_timer.time(task));
     }
 
     /// Returns whether the store fails so often that others should take its replicas.

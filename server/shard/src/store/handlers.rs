@@ -189,7 +189,7 @@ handlers! {
     /// Exchanges store heartbeats, moves leaders, and keeps the conditions and the readiness.
     health() -> HealthHandler {
         reads env, cluster;
-        changes shards, wal, net, consensus, disk_reads, health, integrity, counters;
+        changes shards, wal, net, consensus, health, integrity, counters;
     } callers []
 
     /// Creates and deletes replicas as the map says.

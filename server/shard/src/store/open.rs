@@ -199,6 +199,7 @@ async fn try_open(
         observer: handle.observer(),
         context: handle.context(),
         mailbox: Mailbox::new(host.clone()),
+        read_timer: Rc::default(),
         map: stored.map,
         pending_map: None,
         timing: LoopTiming::new(now),

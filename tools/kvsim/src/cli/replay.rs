@@ -26,9 +26,10 @@ pub struct ReplayArgs {
     /// Print nothing before this virtual time.
     #[arg(long, default_value = "0s")]
     from_time: VirtualTime,
-    /// Also print debug logs, and the status of every store once per virtual second.
-    #[arg(short, long)]
-    verbose: bool,
+    /// Also print debug logs, and the status of every store once per virtual second. With `-vv`, also print each
+    /// store's view of its speed and its links.
+    #[arg(short, long, action = clap::ArgAction::Count)]
+    verbose: u8,
     /// Print one JSON object per event (`at_ns`, `level`, `target`, `message` and the event's fields), followed by the
     /// object that `run --json` prints.
     #[arg(long)]
@@ -54,7 +55,11 @@ impl FromStr for VirtualTime {
 
 /// Runs a seed once and logs its events. Returns exit code 1 if a violation is found before the run stops.
 pub fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
-    let level = if args.verbose { tracing::Level::DEBUG } else { tracing::Level::INFO };
+    let level = match args.verbose {
+        0 => tracing::Level::INFO,
+        1 => tracing::Level::DEBUG,
+        _ => tracing::Level::TRACE,
+    };
     let from_ns = args.from_time.0;
     let subscriber = tracing_subscriber::fmt().with_max_level(level).with_writer(move || StdoutAfter { from_ns });
     if args.json {
@@ -65,7 +70,7 @@ pub fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     let until_ns = args.until.map(|until| until.0);
     let options = Options {
         trace_events: true,
-        verbose: args.verbose,
+        verbose: args.verbose > 0,
         until_ns,
         quiet_until_ns: from_ns,
         ..args.seed_args.options()

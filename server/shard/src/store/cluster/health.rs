@@ -136,6 +136,7 @@ impl HealthHandler<'_> {
         let local = self.measure_store(now, lag_ns);
         // The groups need the store's new priority, and the heartbeats need theirs.
         self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
+        tracing::trace!(store = %self.env.config.id, monitor = ?self.health.monitor);
         let stalled = self.health.monitor.stalled_peers().chain(self.cluster.reporter.unreachable_leader());
         self.net.links.update_health(now, stalled.collect());
         self.follow_priorities(now);
@@ -179,7 +180,7 @@ impl HealthHandler<'_> {
             synced_ns: self.health.synced_ns.take(),
             waiting_ns: self.wal.oldest_submission_ns().map_or(0, |since_ns| now.boot_ns.saturating_sub(since_ns)),
             waiting_bytes: self.wal.unsynced_bytes() as u64,
-            reading_ns: self.disk_reads.waiting_ns(now.boot_ns).max(saving_ns),
+            reading_ns: self.env.read_timer.waiting_ns(now.boot_ns).max(saving_ns),
             lag_ns,
             node: self.env.config.id.node,
             priority: self.store_priority(),

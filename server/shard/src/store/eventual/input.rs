@@ -292,10 +292,12 @@ impl EventualHandler<'_> {
                 let tree = state.tree.clone();
                 let index = state.replica.journal().sealed_index();
                 self.eventual.queues.loads[job.lane() as usize] += 1;
-                return self.env.spawn(async move {
+                let is_for_client = matches!(job.input, Input::Client(_));
+                let task = async move {
                     let locals = load(&tree, &job.input).await;
                     TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals)))
-                });
+                };
+                return if is_for_client { self.env.spawn_read(task) } else { self.env.spawn(task) };
             }
             Err(status) => {
                 self.eventual.queues.bytes.remove(tenant, job.bytes);

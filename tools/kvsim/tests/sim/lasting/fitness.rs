@@ -8,6 +8,7 @@ use kvsim::workload::Caller;
 use kvsim::workload::client::value;
 use kvsim::world::net::PacketFilter;
 use ringkv_session::ReadLevel;
+use ringkv_shard::config::StoreLimits;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::hello::Link;
@@ -62,6 +63,26 @@ fn start_with_coordinator() -> (Harness, usize) {
     let n = harness.machine(coordinator);
     assert!(leaders(&harness, n) > 0);
     (harness, n)
+}
+
+#[test]
+fn eventual_calls_leave_a_coordinator_whose_reads_hang() {
+    let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
+    let harness = start(Setup { resolve: Some(Resolve::Lww), limits, ..setup() });
+    let call = |n: usize, is_write: bool| {
+        let key = harness.caller.eventual(harness.keyspace, &format!("k{n}")).timeout_ms(CALL_MS);
+        let update = Update::Assign(Some(value(&n.to_string(), 20_000)));
+        async move { if is_write { key.update(update).await.is_ok() } else { key.get().await.is_ok() } }
+    };
+    assert!((0..KEYS).all(|n| harness.run(call(n, true))));
+    harness.sleep(60_000);
+    let [coordinator, _, _] = harness.owners();
+    harness.cluster.nodes[harness.machine(coordinator)].latency.set_slow_reads(100, 60_000 * MS);
+    let failed_gets = || harness.run(join_all((0..KEYS).map(|n| call(n, false)))).into_iter().filter(|ok| !ok).count();
+    failed_gets();
+    harness.sleep(ADAPT_MS - CALL_MS);
+    assert_eq!(failed_gets(), 0);
+    wait_for_status(&harness, "disk stalled");
 }
 
 /// Asserts that all calls succeed from 5 s after the start of `fault`, and that no leader returns while it lasts.

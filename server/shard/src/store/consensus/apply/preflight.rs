@@ -91,7 +91,7 @@ impl WriteHandler<'_> {
         sort_and_merge(&mut wanted);
         let key = state.key();
         let unreadable = try_keys(state.tree.clone(), uncached(&state.tree, wanted));
-        self.env.spawn(async move {
+        self.env.spawn_read(async move {
             TaskResult::Preflight { key, result: PreflightResult { requests, unreadable: unreadable.await } }
         });
     }

@@ -49,18 +49,6 @@ pub(crate) struct DiskReads {
     pub(crate) tasks: Shares,
     /// Bytes that the tasks hold.
     bytes: Rc<RefCell<Shares>>,
-    /// The start of the present measurement in boot ns, and the number of tasks from before it.
-    measured: (u64, usize),
-}
-
-impl DiskReads {
-    /// Returns a time for which a task has been running, ns. It takes no work per task beyond a counter.
-    pub(crate) fn waiting_ns(&mut self, now_ns: u64) -> u64 {
-        if self.measured.1 == 0 {
-            self.measured = (now_ns.max(self.measured.0 + 1), self.tasks.total());
-        }
-        now_ns.saturating_sub(self.measured.0)
-    }
 }
 
 /// One shard's part of a read request, or a query.
@@ -321,7 +309,6 @@ impl ReadHandler<'_> {
         (reply, mut held): (PartialReply, HeldBytes),
     ) {
         self.disk_reads.tasks.add(read.reply_to.tenant, 1);
-        let measured_ns = self.disk_reads.measured.0;
         let tree = self.shards[slot].tree.clone();
         let id = self.env.config.id;
         let has_peers = self.shards[slot].replica.has_peers();
@@ -336,7 +323,7 @@ impl ReadHandler<'_> {
         held.add(size_of_val(&gets[..]));
         let key = self.shards[slot].key();
         let now_ms = self.shards.read_time_ms(slot, &header);
-        self.env.spawn(async move {
+        self.env.spawn_read(async move {
             Activity::DiskRead.enter();
             let expired_ms = Cell::new(0);
             let result = |got: Result<Option<Value>, StorageError>| match got {
@@ -359,14 +346,13 @@ impl ReadHandler<'_> {
                 }
             };
             let results = DiskReadResults::read(gets, reply, held, result).await;
-            TaskResult::DiskRead(DiskRead { key, read, header, results, measured_ns, expired_ms: expired_ms.get() })
+            TaskResult::DiskRead(DiskRead { key, read, header, results, expired_ms: expired_ms.get() })
         });
     }
 
     /// Handles the result of a disk read task.
     pub(crate) fn on_disk_read(&mut self, done: DiskRead) {
-        let DiskRead { key, read, header, results, measured_ns, expired_ms } = done;
-        self.disk_reads.measured.1 -= usize::from(measured_ns < self.disk_reads.measured.0);
+        let DiskRead { key, read, header, results, expired_ms } = done;
         self.disk_reads.tasks.remove(read.reply_to.tenant, 1);
         self.counters.unreadable += results.unreadable;
         let slot = self.shards.slot_of(key);
@@ -441,8 +427,6 @@ pub(crate) struct DiskRead {
     read: PendingRead,
     header: StatusHeader,
     results: DiskReadResults,
-    /// The start of the measurement during which the task began.
-    measured_ns: u64,
     /// The latest expiry among the keys that have expired only by the leader's clock, or 0.
     expired_ms: u64,
 }
