@@ -27,6 +27,8 @@ const PACKET_PROBE_TICKS: u32 = 2 * PROBE_TICKS;
 const PACKET_PROBE_BYTES: usize = 1_500;
 /// The ticks between two probes that fill a jumbo frame.
 const JUMBO_PROBE_TICKS: u32 = 16 * PROBE_TICKS;
+/// The ticks between two pairs of such probes to a demoted store.
+const LOAD_PROBE_TICKS: u32 = 8 * PROBE_TICKS;
 /// The ticks after which a stalled link is opened anew. TCP does not close a connection that is still acknowledged.
 const RECONNECT_TICKS: u32 = 64;
 /// The cap on the delays that a peer reports, so that the limits that follow from them cannot overflow.
@@ -140,8 +142,10 @@ impl Peer {
 
     /// Returns the probe that is due at the store's tick number `ticks`.
     pub fn probe(&self, ticks: u32) -> Option<Probe> {
+        // A narrow link shows only under load, which a demoted store lacks.
+        let is_load_due = ticks % LOAD_PROBE_TICKS < 2 && self.state().is_some_and(|state| state.is_demoted);
         match self.stalled_ticks {
-            0 if ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
+            0 if is_load_due || ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
             0 if ticks.is_multiple_of(PACKET_PROBE_TICKS) => Some(Probe::Send(PACKET_PROBE_BYTES)),
             stalled @ 1.. if stalled.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),
             // A padded probe directly follows the first report, and each reconnect.

@@ -42,6 +42,15 @@ fn leaders_leave_a_network_that_becomes_slower_within_4_s() {
 }
 
 #[test]
+fn leaders_return_to_an_idle_node_only_once_its_link_is_no_longer_narrow() {
+    let harness = start(setup());
+    inject(&harness, 0, LastingFault::NarrowLink(400), 100_000);
+    assert!((0..10).any(|_| failed_puts(&harness, 3_000, 5_000) == 0 && leaders(&harness, 0) == 0));
+    assert!(!harness.poll(70_000, || leaders(&harness, 0) > 0));
+    assert!(harness.poll(100_000, || leaders(&harness, 0) > 0));
+}
+
+#[test]
 fn leader_transfers_over_a_slow_link_if_its_other_link_has_stalled() {
     let harness = start(setup());
     // With only one better voter, a leader may not step down.
