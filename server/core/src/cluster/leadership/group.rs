@@ -383,8 +383,13 @@ impl Group {
             Group::reachable(monitor, member).is_none() || quorum::has_majority(config, can_follow)
         };
         let has_alternative = config.voters.iter().any(|voter| is_better(voter) && has_followers(voter));
+        // A store stays slow for seconds after its fault has ended. Its delay shows the recovery sooner.
+        let is_less_slow = |member| {
+            let slow = state(member).filter(|it| it.priority_of(raft.shard()) == Priority::Slow);
+            slow.is_some_and(|it| 2 * it.delay_ns < monitor.state().delay_ns)
+        };
         // A leader that still serves must not step down for a single voter, which may lack the log to win.
-        let has_better_majority = quorum::has_majority(config, |member| is_better(&member));
+        let has_better_majority = quorum::has_majority(config, |member| is_better(&member) || is_less_slow(member));
         let may_step_down = if is_unable { has_alternative } else { own != Priority::Evicted && has_better_majority };
         // On a slow network, a transfer needs more trips than the silence of a leader that has stepped down.
         let is_transfer_quick = self.attempts == 0 && !monitor.has_slow_network();

@@ -42,6 +42,20 @@ fn leaders_leave_a_network_that_becomes_slower_within_4_s() {
 }
 
 #[test]
+fn leaders_leave_a_narrow_link_although_one_follower_is_still_slow_and_the_other_is_behind() {
+    let harness = start(setup());
+    start_writers(&harness);
+    inject(&harness, 1, LastingFault::SlowNetwork(120), FAULT_MS);
+    harness.sleep(6_000);
+    inject(&harness, 2, LastingFault::Down, 2_000);
+    harness.sleep(1_900);
+    assert!(leaders(&harness, 0) > 0 && leaders(&harness, 1) == 0);
+    inject(&harness, 0, LastingFault::NarrowLink(300), FAULT_MS);
+    harness.sleep(5_000);
+    assert_eq!(leaders(&harness, 0), 0);
+}
+
+#[test]
 fn leaders_return_to_an_idle_node_only_once_its_link_is_no_longer_narrow() {
     let harness = start(setup());
     inject(&harness, 0, LastingFault::NarrowLink(400), 100_000);
