@@ -257,7 +257,8 @@ impl Store {
     /// Passes the writes that may leave the write queue to their replicas. Requests that leave together share entries.
     pub(super) fn release_writes(&mut self, now: Now, is_slice_spent: bool) {
         let open_writes = self.consensus.pending_operations() + self.eventual.open_writes;
-        self.wal.writes.observe_load(&self.env, now, open_writes, self.wal.batches_in_flight() > 0);
+        let keys_read = self.keys_read();
+        self.wal.writes.observe_load(&self.env, now, keys_read, open_writes, self.wal.batches_in_flight() > 0);
         let is_postponed = self.wal.writes.postpone(now, self.consensus.applying.is_behind(), is_slice_spent);
         if !is_postponed && self.wal.writes.try_release(now, &mut self.counters) {
             while let Some(input) = self.wal.next_released(&self.env, now) {

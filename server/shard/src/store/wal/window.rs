@@ -22,6 +22,8 @@ const FULL_BYTES: usize = 64 << 10;
 const FEW_WRITES: usize = 4;
 /// The number of further writes from which a whole window applies. Fewer callers would wait beside an idle core.
 const MANY_WRITES: usize = 32;
+/// The same if reads outnumber writes, because the readers then use the time that a window saves.
+const MANY_WRITES_BESIDE_READS: usize = 8;
 /// The shortest period over which the load is measured, ns.
 const PERIOD_NS: u64 = 10 * MS;
 
@@ -45,6 +47,8 @@ pub(crate) struct Load {
     pub(crate) open_writes: usize,
     /// Write operations that have arrived.
     pub(crate) writes: usize,
+    /// The keys that the store has read since its start.
+    pub(crate) keys_read: u64,
     /// Whether a WAL batch is in flight.
     pub(crate) is_syncing: bool,
 }
@@ -72,6 +76,8 @@ pub(crate) struct CommitWindow {
     /// The start of the current period, and the core's CPU time then, if the store had concurrent writes.
     period_ns: u64,
     period_cpu_ns: Option<u64>,
+    /// The store's keys read at the start of the period, plus the writes since.
+    reads_to_exceed: u64,
     /// The most unanswered writes that a new write has found in this period.
     open_writes: usize,
     /// The time at which a write has last found more than a few others, and whether that was recent.
@@ -91,6 +97,7 @@ impl CommitWindow {
             self.open_writes = self.open_writes.max(load.open_writes);
             self.concurrent_ns = Some(now_ns);
         }
+        self.reads_to_exceed += load.writes as u64;
         let length_ns = now_ns - self.period_ns;
         if length_ns < PERIOD_NS {
             return;
@@ -101,17 +108,21 @@ impl CommitWindow {
         let busy_ns = end_cpu_ns.zip(self.period_cpu_ns).map_or(0, |(end_ns, start_ns)| end_ns - start_ns);
         let core_load = (busy_ns as f64 / length_ns as f64 / BUSY_SHARE).min(1.0);
         let further_writes = (self.open_writes + 1).saturating_sub(FEW_WRITES);
-        let concurrency = (further_writes as f64 / MANY_WRITES as f64).min(1.0);
+        let share_of = |many_writes: usize| (further_writes as f64 / many_writes as f64).min(1.0);
+        let concurrency = share_of(MANY_WRITES);
+        let is_mostly_reads = load.keys_read > self.reads_to_exceed;
+        let core_weight = if is_mostly_reads { share_of(MANY_WRITES_BESIDE_READS) } else { concurrency };
         // The average keeps a closed loop from oscillating. The longer the period, the less the past counts.
         let average = |past_ns: u64, wanted_ns: f64| {
             let idle_periods = (length_ns / PERIOD_NS - 1).min(63);
             ((past_ns >> idle_periods) + wanted_ns as u64) / 2
         };
-        self.core_window_ns = average(self.core_window_ns, CORE_WINDOW_NS as f64 * core_load * concurrency);
+        self.core_window_ns = average(self.core_window_ns, CORE_WINDOW_NS as f64 * core_load * core_weight);
         self.sync_window_ns = average(self.sync_window_ns, SYNC_WINDOW_NS as f64 * concurrency);
         self.period_ns = now_ns;
         self.period_cpu_ns = end_cpu_ns;
         self.open_writes = 0;
+        self.reads_to_exceed = load.keys_read;
     }
 
     /// Records a WAL sync of `bytes` that has ended at `now_ns`. The event loop has recently been late by `lag_ns`.
@@ -163,9 +174,16 @@ mod tests {
 
     /// Returns the policy after 200 ms in which each new write finds `open_writes` others.
     fn under(open_writes: usize, busy_percent: u64) -> CommitWindow {
+        beside_reads(open_writes, busy_percent, 0)
+    }
+
+    fn beside_reads(open_writes: usize, busy_percent: u64, reads_per_write: u64) -> CommitWindow {
         let mut window = CommitWindow::default();
         for now_ns in (0..=200).map(|ms| ms * MS) {
-            window.observe(now_ns, Load { open_writes, writes: 1, is_syncing: false }, || now_ns * busy_percent / 100);
+            let keys_read = now_ns / MS * reads_per_write;
+            window.observe(now_ns, Load { open_writes, writes: 1, keys_read, is_syncing: false }, || {
+                now_ns * busy_percent / 100
+            });
         }
         window
     }
@@ -178,10 +196,16 @@ mod tests {
     }
 
     #[test]
+    fn fewer_writes_open_the_window_if_most_calls_are_reads() {
+        let window_us = |reads| beside_reads(11, 100, reads).closes_ns(100).div_ceil(1_000);
+        assert_eq!([window_us(1), window_us(10)], [500, 2_000]);
+    }
+
+    #[test]
     fn only_concurrent_writes_wait_for_a_running_sync() {
         for (open_writes, wait_us) in [(3, 0), (500, SYNC_WINDOW_NS / 1_000)] {
             let mut window = under(open_writes, 0);
-            window.observe(200 * MS, Load { open_writes, writes: 1, is_syncing: true }, || 0);
+            window.observe(200 * MS, Load { open_writes, writes: 1, keys_read: 0, is_syncing: true }, || 0);
             assert_eq!(window.closes_ns(100).div_ceil(1_000), wait_us);
         }
     }
@@ -190,7 +214,7 @@ mod tests {
     fn window_closes_when_full_and_vanishes_when_idle() {
         let mut window = under(500, 100);
         assert!(window.closes_ns(FULL_BYTES - 1) > 0 && window.closes_ns(FULL_BYTES) == 0);
-        window.observe(250 * MS, Load { open_writes: 0, writes: 1, is_syncing: true }, || 200 * MS);
+        window.observe(250 * MS, Load { open_writes: 0, writes: 1, keys_read: 0, is_syncing: true }, || 200 * MS);
         assert_eq!(window.closes_ns(1), 0);
     }
 

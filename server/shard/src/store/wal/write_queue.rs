@@ -138,10 +138,10 @@ impl WriteQueue {
     }
 
     /// Measures this iteration's load. The store's replicas have `open_writes` unanswered operations.
-    pub(crate) fn observe_load(&mut self, env: &Env, now: Now, open_writes: usize, is_syncing: bool) {
+    pub(crate) fn observe_load(&mut self, env: &Env, now: Now, keys_read: u64, open_writes: usize, is_syncing: bool) {
         let writes = std::mem::take(&mut self.new_writes);
         let open_writes = (self.operations + open_writes).saturating_sub(writes);
-        self.window.observe(now.boot_ns, Load { open_writes, writes, is_syncing }, || env.host.cpu_ns());
+        self.window.observe(now.boot_ns, Load { open_writes, writes, keys_read, is_syncing }, || env.host.cpu_ns());
     }
 
     /// Returns whether a release that is due should wait for the next iteration, which follows at once.
