@@ -228,13 +228,16 @@ impl Phase {
     }
 
     /// Demands that the elections stop. Each preferred leader of a shard may cost one term, and a move may cost more.
+    /// A leader that finds old damage in its tables leaves until the repair.
     async fn require_rest(self: Rc<Phase>) {
         let cluster = &self.cluster;
         let mut first_terms = BTreeMap::new();
         loop {
             let earlier_epoch = cluster.map().epoch;
+            let earlier_repairs = cluster.running_counter("corruptions_repaired");
             cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
-            if cluster.exec.now_ns() < cluster.checker.promise().rest_ns() {
+            let has_repaired = cluster.running_counter("corruptions_repaired") > earlier_repairs;
+            if has_repaired || cluster.exec.now_ns() < cluster.checker.promise().rest_ns() {
                 first_terms.clear();
                 continue;
             }
