@@ -37,8 +37,10 @@ const STALL_PERIOD_NS: u64 = 600 * MS;
 const STALL_PERCENT: u64 = 15;
 /// The share of such a disk's rate of syncs that the store then uses. The rest is for reads, flushes and compactions.
 const QUOTA_PERCENT: u64 = 40;
-/// The time after which the store tries again whether the quota is in its way, ns.
-const QUOTA_NS: u64 = 60_000 * MS;
+/// The least and the most time after which the store tries again whether the quota is in its way, ns. The time grows
+/// only if the stalls return, because another program's burst of I/O looks like a quota at first.
+const QUOTA_NS_MIN: u64 = 2_000 * MS;
+const QUOTA_NS_MAX: u64 = 60_000 * MS;
 
 /// The client load of one iteration.
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +72,9 @@ pub(crate) struct CommitWindow {
     core_window_ns: u64,
     /// The window while a sync runs.
     sync_window_ns: u64,
-    /// The window that the disk's quota needs, and the time until which it applies.
+    /// The window that the disk's quota needs, and for how long and until when it applies.
     quota_window_ns: u64,
+    quota_ns: u64,
     quota_until_ns: u64,
     /// The start of the current period, and the core's CPU time then, if the store had concurrent writes.
     period_ns: u64,
@@ -148,7 +151,9 @@ impl CommitWindow {
             let has_quota = stalls_are_few && stalls_are_long;
             let wanted_ns = length_ns / syncs.count * 100 / QUOTA_PERCENT;
             self.quota_window_ns = if has_quota { wanted_ns.min(QUOTA_WINDOW_NS) } else { 0 };
-            self.quota_until_ns = if has_quota { now_ns + QUOTA_NS } else { 0 };
+            let longer_ns = (8 * self.quota_ns).clamp(QUOTA_NS_MIN, QUOTA_NS_MAX);
+            self.quota_ns = if has_quota { longer_ns } else { self.quota_ns / 2 };
+            self.quota_until_ns = if has_quota { now_ns + self.quota_ns } else { 0 };
         }
         self.syncs = Syncs { start_ns: now_ns, last_end_ns: now_ns, ..Syncs::default() };
     }
@@ -233,5 +238,27 @@ mod tests {
         let with_one_stall = |sync| if sync == 9 { 200 } else { 1 };
         assert_eq!([window_ms(0, with_quota), window_ms(20, with_quota)], [3, 0]);
         assert_eq!([window_ms(0, |_| 1), window_ms(0, |_| 25), window_ms(0, with_one_stall)], [0; 3]);
+    }
+
+    #[test]
+    fn a_quota_keeps_the_window_open_and_a_burst_of_stalls_does_not() {
+        // Returns the share of 5 minutes with an open window. Until `until_s`, the disk stalls unless it is open.
+        let open_percent = |until_s: u64| {
+            let mut window = under(FEW_WRITES, 0);
+            let mut open_ms = 0;
+            for now_ms in 25..300_000 {
+                let is_open = window.closes_ns(100) > 0;
+                open_ms += u64::from(is_open);
+                let stalls = !is_open && now_ms < until_s * 1_000;
+                let sync_ms = match now_ms % 100 {
+                    0 if stalls => 25,
+                    76.. if stalls => continue,
+                    _ => 1,
+                };
+                window.on_synced(now_ms * MS, (now_ms - sync_ms) * MS, 100, 0);
+            }
+            open_ms / 3_000
+        };
+        assert_eq!([open_percent(1), open_percent(300)], [0, 98]);
     }
 }
