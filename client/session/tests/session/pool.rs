@@ -170,13 +170,21 @@ fn responsive_pool_outlasts_one_timeout_of_a_silent_connection_but_not_two() {
     let before = saturate(w, "key");
     acknowledge(w, &before);
     let unanswered = put(w, "key", "v").expect("sent");
-    for expected in [(4, 1), (0, 2)] {
+    for (timeouts, stays_open) in [(1, true), (2, false)] {
         w.advance_ms(500);
-        w.requests.clear();
         let read = get(w, "key");
+        assert_eq!(read.store, unanswered.store);
+        assert_ne!(read.conn, unanswered.conn);
         w.reply_read(&read, &[found("v", 1)]);
         w.advance_ms(700);
-        assert_eq!((conns(w, unanswered.store).len(), w.session.stats().lost), expected);
+        assert_eq!(w.session.stats().lost, timeouts);
+        assert_eq!(w.open.contains_key(&unanswered.conn), stays_open);
+
+        // The retry asks a follower, which redirects it to the leader.
+        let retry = w.next_request();
+        w.reject(&retry, Status::NotLeader, Some(unanswered.store));
+        w.poll();
+        w.requests.clear();
     }
 }
 
