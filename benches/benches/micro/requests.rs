@@ -38,7 +38,8 @@ fn reads(c: &mut Criterion) {
     group.throughput(Throughput::Elements(KEYS));
     let names: Vec<Bytes> = (0..KEYS).map(key).collect();
     let keys = ReadKeys::new(names.iter().map(|name| (KEYSPACE, name.as_ref())));
-    let request = ReadRequest { header: header(), level: ReadLevel::Linearizable, min_index: 0, keys };
+    let request =
+        ReadRequest { header: header(), level: ReadLevel::Linearizable, min_index: 0, is_cached_only: false, keys };
     let mut body = Vec::new();
     request.encode(&mut body);
     let body = Bytes::from(body);

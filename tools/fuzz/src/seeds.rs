@@ -119,7 +119,7 @@ fn entry() -> Entry {
 
 pub fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
-    let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, keys };
+    let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, is_cached_only: false, keys };
     let range = KeyRange::new("a", "n");
     let scan = ScanRequest {
         range: range.clone(),

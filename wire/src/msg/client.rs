@@ -1,6 +1,6 @@
 //! Write and read requests from clients, and their replies (PROTOCOL.md §6.1, §6.2).
 
-use crate::codec::{Put, Reader, WireError, check_zeros};
+use crate::codec::{Put, Reader, WireError, check_zeros, variant};
 use crate::entry::{Operations, check_limit};
 use crate::ids::{Generation, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits;
@@ -94,6 +94,8 @@ pub struct ReadRequest {
     pub level: ReadLevel,
     /// The highest index of the shard that the client has seen. Only a bounded read carries it; otherwise it is 0.
     pub min_index: u64,
+    /// Whether a key that needs the disk gets [`ReadResult::Uncached`], so that the other keys do not wait for it.
+    pub is_cached_only: bool,
     /// 1 to 1,024 keys.
     pub keys: ReadKeys,
 }
@@ -178,7 +180,7 @@ impl ReadRequest {
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut part = ReadPartWriter::begin(out);
         self.keys.iter().for_each(|(keyspace, key)| part.add(keyspace, key));
-        part.end(&self.header, self.level, self.min_index);
+        part.end(&self.header, self.level, self.min_index, self.is_cached_only);
     }
     /// Like [`ReadRequest::encode`] with a `min_index` of 0, but takes the keys from an iterator.
     pub fn encode_from_iter<'k>(
@@ -189,7 +191,7 @@ impl ReadRequest {
     ) {
         let mut part = ReadPartWriter::begin(out);
         keys.for_each(|(keyspace, key)| part.add(keyspace, key));
-        part.end(header, level, 0);
+        part.end(header, level, 0, false);
     }
     /// Decodes all parts of a read message. It must have at least one part, and at most 1,024 keys in total.
     pub fn decode_all(mut body: Bytes) -> Result<Vec<ReadRequest>, WireError> {
@@ -199,13 +201,14 @@ impl ReadRequest {
             let mut r = Reader::new(body);
             let header = RequestHeader::decode(&mut r)?;
             let code = r.u8()?;
-            r.expect_zeros(1)?;
+            let is_cached_only = variant(r.u8()?, "flag cached only")?;
             let count = r.u32()? as usize;
             let (level, min_index) = ReadLevel::decode(code, &mut r)?;
             keys += count;
             check_limit("keys", keys, limits::OPERATIONS_MAX)?;
             body = r.into_remaining();
-            parts.push(ReadRequest { header, level, min_index, keys: ReadKeys::decode(&mut body, count)? });
+            let keys = ReadKeys::decode(&mut body, count)?;
+            parts.push(ReadRequest { header, level, min_index, is_cached_only, keys });
             if body.is_empty() {
                 return Ok(parts);
             }
@@ -248,7 +251,7 @@ impl<'o> ReadPartWriter<'o> {
     ///
     /// # Panics
     /// If the part has more than [`limits::OPERATIONS_MAX`] keys.
-    pub fn end(self, header: &RequestHeader, level: ReadLevel, min_index: u64) {
+    pub fn end(self, header: &RequestHeader, level: ReadLevel, min_index: u64, is_cached_only: bool) {
         let ReadPartWriter { out, start, keys } = self;
         assert!(keys <= limits::OPERATIONS_MAX, "too many keys in a read part: {keys}");
         if keys == 0 {
@@ -258,7 +261,7 @@ impl<'o> ReadPartWriter<'o> {
         let end = out.len();
         header.encode(out);
         out.put_u8(level.to_wire().0);
-        out.put_u8(0);
+        out.put_u8(is_cached_only.into());
         out.put_u32(keys as u32);
         level.encode_bound(min_index, out);
         out.copy_within(end..end + PART_HEADER_BYTES, start);
@@ -412,6 +415,8 @@ pub enum ReadResult {
     Unreadable,
     /// A transaction has locked the key. The client requests it again after a delay.
     Locked,
+    /// The key needs the disk, which the request has excluded. The client requests it again, apart from other keys.
+    Uncached,
 }
 
 /// Returns the version, the value and the TTL of the result at offset `at` in `reply`, or `None` if that result has no
@@ -442,6 +447,7 @@ pub enum ReadStatus {
     Retry,
     Unreadable,
     Locked,
+    Uncached,
 }
 
 /// Appends one result of a read reply to `out`.
@@ -452,6 +458,7 @@ pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
         ReadResult::Retry => put_item(2, 0, &[], out),
         ReadResult::Unreadable => put_item(3, 0, &[], out),
         ReadResult::Locked => put_item(5, 0, &[], out),
+        ReadResult::Uncached => put_item(6, 0, &[], out),
     }
 }
 
@@ -511,7 +518,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
         0 | FOUND_WITH_TTL if bytes.len() - RESULT_HEADER_BYTES < value_bytes => {
             return Err(short(RESULT_HEADER_BYTES + value_bytes));
         }
-        1..=3 | 5 if (value_bytes, version) != (0, 0) => {
+        1..=3 | 5 | 6 if (value_bytes, version) != (0, 0) => {
             return Err(WireError::InvalidValue {
                 what: "value length of a not-found result",
                 got: value_bytes as u64,
@@ -523,6 +530,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
         2 => ReadStatus::Retry,
         3 => ReadStatus::Unreadable,
         5 => ReadStatus::Locked,
+        6 => ReadStatus::Uncached,
         got => return Err(WireError::invalid("read status", got)),
     };
     Ok((status, version, value_bytes))
@@ -535,7 +543,7 @@ impl ReadResults {
         let mut retry_count = 0;
         for _ in 0..count {
             let (status, _, value_bytes) = decode_result_header(&reply[at..])?;
-            retry_count += usize::from(status == ReadStatus::Retry);
+            retry_count += usize::from(matches!(status, ReadStatus::Retry | ReadStatus::Uncached));
             at += RESULT_HEADER_BYTES + value_bytes;
         }
         Ok((ReadResults { reply: reply.clone(), start, count, retry_count }, at))
@@ -547,7 +555,7 @@ impl ReadResults {
         self.count
     }
 
-    /// Returns the number of [`ReadResult::Retry`] results.
+    /// Returns the number of [`ReadResult::Retry`] and [`ReadResult::Uncached`] results.
     pub fn retry_count(&self) -> usize {
         self.retry_count
     }
@@ -580,6 +588,7 @@ impl ReadResults {
             (ReadStatus::Retry, _) => ReadResult::Retry,
             (ReadStatus::Unreadable, _) => ReadResult::Unreadable,
             (ReadStatus::Locked, _) => ReadResult::Locked,
+            (ReadStatus::Uncached, _) => ReadResult::Uncached,
             (ReadStatus::Absent | ReadStatus::Found, _) => ReadResult::Absent,
         })
     }

@@ -58,13 +58,15 @@ pub enum Feature {
     Sweeps,
     /// The meta message about undelivered eventual writes.
     Undelivered,
+    /// Reads that are served only from memory.
+    CachedReads,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::Sweeps | Feature::Undelivered => 13,
+            Feature::Sweeps | Feature::Undelivered | Feature::CachedReads => 13,
         }
     }
 }

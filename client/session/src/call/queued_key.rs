@@ -9,13 +9,15 @@ pub(crate) enum Lane {
     Write,
     /// Reads that only the leader serves.
     Linearizable,
+    /// The same after the leader has answered that they need the disk. They would otherwise hold up the cached keys.
+    Uncached,
     Bounded,
     Any,
 }
 
 impl Lane {
     /// All lanes, in the order in which they send.
-    pub const ALL: [Lane; 4] = [Lane::Write, Lane::Linearizable, Lane::Bounded, Lane::Any];
+    pub const ALL: [Lane; 5] = [Lane::Write, Lane::Linearizable, Lane::Uncached, Lane::Bounded, Lane::Any];
 
     pub fn of_read(level: ReadLevel) -> Lane {
         match level {

@@ -18,6 +18,9 @@ const BUSY_REQUESTS_MIN: usize = 16;
 const FULL_BATCH_KEYS: usize = 64;
 /// Keys are held for at most this multiple of the queueing delay after the newest request was sent.
 const HOLD_FACTOR: u64 = 4;
+/// A store is *slow* if a read spends this multiple of its other time there, and remains so for this multiple of the
+/// read. A second round trip for each cache miss then costs little.
+const SLOW_FACTOR: u64 = 8;
 
 /// Coalescing state for either the reads or the writes of one connection.
 #[derive(Debug)]
@@ -30,6 +33,7 @@ pub(crate) struct Coalescer {
     /// The shortest round trip since the session had only one request in flight.
     idle_round_trip_ns: u64,
     queueing_ns: u64,
+    slow_until_ns: u64,
 }
 
 impl Coalescer {
@@ -40,11 +44,17 @@ impl Coalescer {
         in_flight_keys: 0,
         idle_round_trip_ns: u64::MAX,
         queueing_ns: 0,
+        slow_until_ns: 0,
     };
 
     /// Returns the number of keys that were sent and have no reply yet.
     pub fn in_flight_keys(&self) -> usize {
         self.in_flight_keys
+    }
+
+    /// Returns whether a read has recently waited long in the store, as it does for a busy disk.
+    pub fn is_store_slow(&self, now_ns: u64) -> bool {
+        now_ns < self.slow_until_ns
     }
 
     /// Records that a request with `keys` keys was sent.
@@ -60,12 +70,16 @@ impl Coalescer {
     }
 
     /// Measures the last reply to a request. The session has `other_requests` in flight beside it.
-    pub fn measure(&mut self, round_trip_ns: u64, header: &StatusHeader, other_requests: usize) {
+    pub fn measure(&mut self, now_ns: u64, sent_ns: u64, header: &StatusHeader, other_requests: usize) {
         if header.status != Status::Ok {
             return;
         }
         let ignored_ns = if self.counts_store_time { 0 } else { u64::from(header.store_us) * 1_000 };
+        let round_trip_ns = now_ns.saturating_sub(sent_ns);
         let sample_ns = round_trip_ns.saturating_sub(ignored_ns);
+        if ignored_ns > SLOW_FACTOR * sample_ns {
+            self.slow_until_ns = self.slow_until_ns.max(now_ns + SLOW_FACTOR * round_trip_ns);
+        }
         // A lone request waits for no other, so it shows if the path has become longer.
         let idle_ns = if other_requests == 0 { sample_ns } else { self.idle_round_trip_ns.min(sample_ns) };
         self.idle_round_trip_ns = idle_ns;

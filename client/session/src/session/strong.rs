@@ -87,6 +87,7 @@ pub(crate) struct ShardState {
     /// The presumed leader: the store that last replied successfully or was named in a redirect.
     pub target: StoreId,
     pub reads: KeyQueue,
+    pub uncached: KeyQueue,
     pub writes: KeyQueue,
     /// The queues of bounded reads and of reads of any age. The shard's target and backoff do not apply to them.
     pub stale: [StaleReads; 2],
@@ -139,6 +140,7 @@ impl ShardState {
         match lane {
             Lane::Write => &mut self.writes,
             Lane::Linearizable => &mut self.reads,
+            Lane::Uncached => &mut self.uncached,
             Lane::Bounded | Lane::Any => &mut self.stale_reads(lane).keys,
         }
     }
@@ -155,6 +157,7 @@ impl ShardState {
 
     pub fn queued_keys(&self) -> usize {
         self.reads.queue.len()
+            + self.uncached.queue.len()
             + self.writes.queue.len()
             + self.stale[0].keys.queue.len()
             + self.stale[1].keys.queue.len()
@@ -164,7 +167,7 @@ impl ShardState {
     pub fn due_ns(&self) -> u64 {
         let retry_ns = if self.retry_ns > 0 { self.retry_ns } else { u64::MAX };
         let leader_ns = match self.ready_ns {
-            0 => self.reads.due_ns().min(self.writes.due_ns()).min(retry_ns),
+            0 => self.reads.due_ns().min(self.uncached.due_ns()).min(self.writes.due_ns()).min(retry_ns),
             ready_ns => ready_ns,
         };
         leader_ns.min(self.stale[0].keys.due_ns()).min(self.stale[1].keys.due_ns())
@@ -259,7 +262,7 @@ impl Shards {
         for &s in &self.active {
             let shard = &mut self.states[s];
             let stale = shard.stale.iter_mut().map(|reads| &mut reads.keys);
-            for key_queue in [&mut shard.reads, &mut shard.writes].into_iter().chain(stale) {
+            for key_queue in [&mut shard.reads, &mut shard.uncached, &mut shard.writes].into_iter().chain(stale) {
                 key_queue.queue.retain(|item| {
                     let pending = calls.progress(item.call, item.index).is_some();
                     if !pending {

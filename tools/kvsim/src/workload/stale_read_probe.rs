@@ -202,7 +202,7 @@ impl StaleReadProbe {
         let found = match results.iter().next() {
             Some(ReadResult::Found(value)) => Some(value),
             Some(ReadResult::Absent) => None,
-            Some(ReadResult::Retry | ReadResult::Unreadable | ReadResult::Locked) | None => {
+            Some(ReadResult::Retry | ReadResult::Unreadable | ReadResult::Locked | ReadResult::Uncached) | None => {
                 return self.history.end(op_index, Outcome::Failed, None);
             }
         };

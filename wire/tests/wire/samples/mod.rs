@@ -329,7 +329,7 @@ fn client() -> Vec<Sample> {
 fn reads() -> Vec<Sample> {
     let read = |header, level, keys: &[(KeyspaceId, &[u8])]| {
         let keys = ReadKeys::new(keys.iter().copied());
-        encoded(|out| ReadRequest { header, level, min_index: 77, keys }.encode(out))
+        encoded(|out| ReadRequest { header, level, min_index: 77, is_cached_only: false, keys }.encode(out))
     };
     let other = ShardId(SHARD.0 + 1);
     let bounded = ReadLevel::Bounded(std::time::Duration::from_millis(200));

@@ -76,7 +76,7 @@ pub struct FleetArgs {
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Plots the meta leader's CPU time and memory by the number of stores. Adds short runs with 1/8, 1/4 and 1/2 of
-    /// the nodes.
+    /// the nodes, as far as those are at least 9.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
 }

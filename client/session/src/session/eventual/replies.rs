@@ -171,7 +171,7 @@ impl EventualReplyHandler<'_> {
         meta.record_latency(self.stats, now, batch.ops.len(), batch.queued_ns);
         if let Some(conn) = self.conns.table.get_mut(&conn) {
             let coalescer = if batch.is_write() { &mut conn.writes } else { &mut conn.reads };
-            coalescer.measure(now.boot_ns.saturating_sub(sent_ns), &reply.header, self.requests.count());
+            coalescer.measure(now.boot_ns, sent_ns, &reply.header, self.requests.count());
         }
         self.map.observe_epoch(reply.header.epoch, conn);
         self.cancel_probe(conn);

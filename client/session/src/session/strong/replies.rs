@@ -201,7 +201,7 @@ impl ReplyHandler<'_> {
             let coalescer = if part.lane == Lane::Write { &mut conn.writes } else { &mut conn.reads };
             coalescer.on_finished(id, part.items.len());
             if last {
-                coalescer.measure(now.boot_ns.saturating_sub(*sent_ns), header, other_requests);
+                coalescer.measure(now.boot_ns, *sent_ns, header, other_requests);
             }
         }
         if last {
@@ -220,6 +220,7 @@ impl ReplyHandler<'_> {
         let index = meta.header.index;
         let source = ReadSource { store, shard: self.shards[s].id, index, staleness: meta.header.basis.staleness() };
         let mut retries = Vec::new();
+        let mut uncached = Vec::new();
         let mut worst = None;
         // A follower also answers `Retry` for a key that may have expired, and only the leader can decide that.
         let needs_leader = lane == Lane::Bounded && matches!(meta.header.basis, ReadBasis::Proof { .. });
@@ -238,12 +239,17 @@ impl ReplyHandler<'_> {
                     retries.push(item);
                     continue;
                 }
+                Some((ReadStatus::Uncached, _)) if lane == Lane::Linearizable => {
+                    self.calls.record_attempt(item.call, item.index, Cause::NotSent, false);
+                    uncached.push(QueuedKey { lane: Lane::Uncached, ..item });
+                    continue;
+                }
                 Some((ReadStatus::Locked, _)) => {
                     self.calls.record_attempt(item.call, item.index, Cause::Replied(Status::Locked), false);
                     self.shards.locked.push(now, s, item);
                     continue;
                 }
-                Some((ReadStatus::Retry, _)) => Status::Busy,
+                Some((ReadStatus::Retry | ReadStatus::Uncached, _)) => Status::Busy,
                 Some((ReadStatus::Unreadable, _)) => Status::Unreadable,
                 None => meta.header.status,
             };
@@ -256,9 +262,8 @@ impl ReplyHandler<'_> {
             worst = worst.max(Some(retry_decision(status)));
             retries.push(item);
         }
-        if !retries.is_empty() {
-            self.retries().schedule_retry(now, s, retries, worst, meta);
-        }
+        self.retries().schedule_retry(now, s, uncached, None, meta);
+        self.retries().schedule_retry(now, s, retries, worst, meta);
     }
 }
 

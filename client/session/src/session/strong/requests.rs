@@ -4,6 +4,7 @@
 //! Per-shard and per-connection windows limit the requests in flight, and keys accumulate in the queues while a window
 //! is full.
 
+use super::ShardState;
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::PendingWrite;
 use crate::conns::{Conn, ConnKey, RequestBatch};
@@ -16,6 +17,7 @@ use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{ReadPartWriter, WriteRequest};
 use ringkv_wire::prefetch::prefetch;
+use ringkv_wire::protocol::Feature;
 
 /// Maximum number of requests in flight per shard, counted separately for each lane.
 const SHARD_WINDOW: usize = 4;
@@ -97,7 +99,9 @@ impl BatchHandler<'_> {
         let is_idle = key_queue.in_flight == 0;
         let Some(key) = self.targets().pick_from_pool(now, s, lane) else { return false };
         // Another lane of the shard may have a part in the request already, which must then leave first.
-        let has_other_lanes = lane.is_stale() || self.shards[s].stale.iter().any(|reads| reads.keys.in_flight > 0);
+        let ShardState { uncached, stale, .. } = &self.shards[s];
+        let has_other_lanes =
+            lane != Lane::Linearizable || uncached.in_flight > 0 || stale.iter().any(|reads| reads.keys.in_flight > 0);
         let has_part = |conn: &Conn| conn.read_batch.parts.iter().any(|part| part.shard == s);
         if !write && has_other_lanes && self.conns.table.get(&key).is_some_and(has_part) {
             self.send_assembled(now, key, false);
@@ -177,6 +181,11 @@ impl BatchHandler<'_> {
     fn batch_reads(&mut self, now: Now, s: usize, lane: Lane, key: ConnKey) {
         let epoch = self.map.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
+        let is_lone_key = conn.reads.in_flight_keys() == 0 && self.shards[s].reads.queue.len() == 1;
+        let is_cached_only = lane == Lane::Linearizable
+            && !is_lone_key
+            && conn.reads.is_store_slow(now.boot_ns)
+            && self.map.current.as_ref().is_some_and(|map| map.has_feature(Feature::CachedReads));
         let shard = &mut self.shards.states[s];
         let batch = &mut conn.read_batch;
         let fitting_keys = REQUEST_BYTES_MAX.checked_div(shard.large_value_bytes).unwrap_or(usize::MAX).max(1);
@@ -203,7 +212,7 @@ impl BatchHandler<'_> {
             latest_ns = read.times.deadline_ns.max(latest_ns);
             queued_ns += now.boot_ns - read.times.start_ns;
             item.attempts = read.progress.begin_attempt(target);
-            self.stats.retries += u64::from(item.attempts > 0);
+            self.stats.retries += u64::from(item.attempts > u16::from(lane == Lane::Uncached));
             attempt = item.attempts.max(attempt);
             part.add(read.keyspace, read.key);
             items.push(item);
@@ -212,7 +221,7 @@ impl BatchHandler<'_> {
         let keys = items.len();
         let header = shard.header(epoch, self.config.remaining_ms(now, latest_ns), attempt);
         let (level, min_index) = shard.seen_index.constrain(now, level.unwrap_or_default());
-        part.end(&header, level, min_index);
+        part.end(&header, level, min_index, is_cached_only);
         if keys == 0 {
             return;
         }

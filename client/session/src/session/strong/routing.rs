@@ -186,8 +186,9 @@ impl RouteHandler<'_> {
             // requeued writes with lower numbers. A write without a number gets a higher one than all of them.
             let seq = if item.seq == 0 { u64::MAX } else { item.seq };
             // A stale read goes to the back, so that it does not block reads with a larger bound during an outage.
-            let position =
-                if item.lane.is_stale() { queue.len() } else { queue.partition_point(|i| (1..seq).contains(&i.seq)) };
+            // So does a cache miss, which would otherwise starve the earlier ones.
+            let goes_last = item.lane.is_stale() || item.lane == Lane::Uncached;
+            let position = if goes_last { queue.len() } else { queue.partition_point(|i| (1..seq).contains(&i.seq)) };
             queue.insert(position, item);
             shard.mark_active(s, &mut self.shards.active);
         }

@@ -134,7 +134,13 @@ impl RawClient {
 
     pub fn read_body(&self, key: &[u8]) -> Vec<u8> {
         let keys = ReadKeys::new(std::iter::once((KEYSPACE, key)));
-        let request = ReadRequest { header: self.header(key), level: ReadLevel::Linearizable, min_index: 0, keys };
+        let request = ReadRequest {
+            header: self.header(key),
+            level: ReadLevel::Linearizable,
+            min_index: 0,
+            is_cached_only: false,
+            keys,
+        };
         let mut body = Vec::new();
         request.encode(&mut body);
         body

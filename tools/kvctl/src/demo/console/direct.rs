@@ -165,9 +165,9 @@ fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
         }
         Kind::ReadReply => match decode_read_reply(body)?.first().and_then(|(_, results)| results.iter().next()) {
             Some(ReadResult::Found(found)) => (reply.value, reply.ttl) = (Some(found.value), found.ttl),
-            Some(ReadResult::Retry | ReadResult::Unreadable) => reply.header.status = Status::Unreadable,
             Some(ReadResult::Locked) => reply.header.status = Status::Locked,
             Some(ReadResult::Absent) | None => {}
+            Some(_) => reply.header.status = Status::Unreadable,
         },
         Kind::EventualReply => {
             let eventual::Reply { copies, quorum, results, now_ms, .. } = eventual::Reply::decode(body)?;

@@ -63,6 +63,50 @@ fn read_or_validation_looks_up_only_its_misses_again_and_each_once() {
 }
 
 #[test]
+fn cached_get_does_not_wait_for_the_cache_misses_of_its_client() {
+    // The simulator delays some wake-ups by 30 ms, so the disk must be much slower.
+    const DISK_MS: u64 = 200;
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 256 << 10, ..StoreLimits::default() };
+    let harness = Setup { limits, ..Setup::static_map() }.start();
+    let keys: Vec<Bytes> = (0..KEYS).map(|n| Bytes::from(format!("key{n}"))).collect();
+    put_blocks(&harness, &keys);
+    harness.sleep(2_000);
+    let cached = Bytes::from("cached");
+    put_blocks(&harness, std::slice::from_ref(&cached));
+    harness.cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, DISK_MS * MS));
+
+    let client = harness.caller.client.clone();
+    let exec = harness.cluster.exec.clone();
+    let waits_ms = harness.run(async move {
+        let timed_get = async |key: &Bytes| {
+            let start_ns = exec.now_ns();
+            let completion = client.call(SessionCommand::Get { keyspace: KEYSPACE, key: key.clone() }, CALL_MS, None);
+            assert!(matches!(completion.await, Completion::Get(Ok(Some(_)))));
+            (exec.now_ns() - start_ns) / MS
+        };
+        let miss_in_turn = async |(caller, keys): (usize, &[Bytes])| {
+            exec.sleep(caller as u64 * MS).await;
+            for key in keys {
+                timed_get(key).await;
+            }
+        };
+        let hit_in_turn = async {
+            // The first slow reply tells the client of the disk.
+            exec.sleep(3 * DISK_MS * MS).await;
+            let mut waits_ms = Vec::new();
+            for _ in 0..50 {
+                waits_ms.push(timed_get(&cached).await);
+                exec.sleep(7 * MS).await;
+            }
+            waits_ms
+        };
+        join(join_all(keys.chunks(16).enumerate().map(miss_in_turn)), hit_in_turn).await.1
+    });
+    assert!(harness.cluster.running_counter("reads_from_disk") > KEYS as u64 / 2);
+    assert!(waits_ms.iter().all(|&ms| ms < DISK_MS / 2), "{waits_ms:?}");
+}
+
+#[test]
 fn large_values_are_sent_without_a_copy_from_memtables_and_the_cache_also_beside_a_miss() {
     const LENGTHS: [usize; 6] = [16 << 10, 3, 100_000, (16 << 10) - 1, 300_000, 20_000];
     let value = |at: usize| Bytes::from_iter((0..LENGTHS[at]).map(|n| (n % 251 + at) as u8));

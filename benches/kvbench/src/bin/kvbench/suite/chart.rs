@@ -26,7 +26,9 @@ pub fn write(results: &Results, to: impl io::Write) -> io::Result<()> {
 fn plot_stores(results: &Results, quantities: &[Quantity]) -> Option<Plot<'static>> {
     let dataset = Group::Stores.experiment_dataset(results.quick)?;
     let figures = results.figures.iter().filter(|figure| figure.table.starts_with(Group::Stores.title()));
-    let rows = distinct(figures.clone().map(|figure| figure.row.clone()));
+    let mut rows = distinct(figures.clone().map(|figure| figure.row.clone()));
+    // The rows of one load are adjacent, so that the effect of the number of stores shows.
+    rows.sort_by_key(|row| row.split_once(": ").map(|(_, load)| load.to_owned()));
     let columns = distinct(figures.clone().map(|figure| &figure.column));
     let panel = |quantity: &Quantity| {
         let table = quantity.table(dataset);

@@ -64,6 +64,8 @@ pub(crate) struct PendingRead {
     pub(crate) on_locked: OnLocked,
     /// The leader's log time when the read began to wait for an expiry, ms; 0 if it has not waited.
     pub(crate) waited_from_ms: u64,
+    /// Whether the client requests the keys that need the disk again, instead of waiting for them.
+    pub(crate) is_cached_only: bool,
 }
 
 #[derive(Clone)]
@@ -99,10 +101,16 @@ pub(crate) enum OnLocked {
 
 impl PendingRead {
     pub(crate) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
-        let basis = ReadBasis::None;
-        let on_expired = OnExpired::Await;
-        let on_locked = OnLocked::Wait;
-        PendingRead { reply_to, target, epoch: header.epoch, basis, on_expired, on_locked, waited_from_ms: 0 }
+        PendingRead {
+            reply_to,
+            target,
+            epoch: header.epoch,
+            basis: ReadBasis::None,
+            on_expired: OnExpired::Await,
+            on_locked: OnLocked::Wait,
+            waited_from_ms: 0,
+            is_cached_only: false,
+        }
     }
 
     /// Returns the latest expiry that keeps a key out of a reply at log time `now_ms`.
@@ -268,6 +276,7 @@ impl ReadHandler<'_> {
                 }
                 Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
                 Lookup::Absent => put_read_result(&ReadResult::Absent, out),
+                Lookup::NeedsIo if read.is_cached_only => put_read_result(&ReadResult::Uncached, out),
                 Lookup::NeedsIo => {
                     let offset = out.len() + shared.bytes - results_start;
                     misses.push(Miss { position: looked_up, offset, result: ReadResult::Retry });

@@ -120,7 +120,7 @@ fn raw_frames(raw: &mut Raw, context: Context, damaged: Context) {
     assert_eq!(raw.send(Kind::Write, &body), Status::WrongMode);
     let keys = ReadKeys::new([(keyspace, &b"k"[..])].into_iter());
     let mut body = Vec::new();
-    ReadRequest { header, level: ReadLevel::Linearizable, min_index: 0, keys }.encode(&mut body);
+    ReadRequest { header, level: ReadLevel::Linearizable, min_index: 0, is_cached_only: false, keys }.encode(&mut body);
     assert_eq!(raw.send(Kind::Read, &body), Status::WrongMode);
 }
 
