@@ -136,7 +136,7 @@ pub(super) struct StoreRecord {
     pub last_reset: Option<(u64, u64)>,
     /// The time since which the store has waited for the confirmation that the cluster is redundant.
     waiting_since_ns: Option<u64>,
-    /// The last time at which the store was fit and had the newest map, made progress, or was given a replica.
+    /// The last time at which the store made progress or was given a replica. It catches up while the store is sound.
     advanced_ns: u64,
     /// Whether the last report showed a fault or an outdated map.
     was_faulty: bool,
@@ -262,8 +262,13 @@ impl Reports {
         // A store that receives nothing does not know the meta leader, and reaches it only now and then.
         let was_faulty = std::mem::replace(&mut store.was_faulty, report.is_unfit || report.epoch < map.epoch);
         let may_have_restarted = was_silent && !was_faulty;
-        if is_sound || may_have_restarted || is_receiving {
+        if may_have_restarted || is_receiving {
             store.advanced_ns = now.boot_ns;
+        } else if is_sound {
+            // A very slow disk has sound moments between its stalls. Each cancels only as much of the time before.
+            let interval_ns = now.boot_ns.saturating_sub(store.heard_ns);
+            let earliest_ns = now.boot_ns.saturating_sub(STUCK_TIMEOUTS * self.timeout_ns);
+            store.advanced_ns = now.boot_ns.min(store.advanced_ns.max(earliest_ns) + 2 * interval_ns);
         }
         if store.is_stuck(now, self.timeout_ns) || report.is_unreliable {
             store.avoided_until_ns = now.boot_ns + AVOIDED_TIMEOUTS * self.timeout_ns;
@@ -497,4 +502,30 @@ pub(super) fn finish_move(shard: &mut ShardInfo) {
     shard.state = ShardState::Settled;
     shard.replicas.retain(|replica| replica.role != ReplicaRole::Leaving);
     shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::ids::ClusterId;
+
+    #[test]
+    fn store_that_is_mostly_unfit_becomes_stuck_and_a_sound_report_ends_that() {
+        let profile = |id| NodeInfo::new(NodeId(id), format!("kv-{id}:7400").parse().unwrap(), 1).profile();
+        let map = super::super::found(ClusterId([7; 16]), &[1, 2, 3].map(profile), &Default::default()).unwrap();
+        let store = map.shards[0].replicas[0].store;
+        let stuck_seconds = |is_unfit: fn(u64) -> bool| {
+            let at = |second: u64| Now { boot_ns: (100 + second) * 1_000_000_000, wall_ms: 0 };
+            let mut reports = Reports::new(&map, at(0));
+            let is_stuck = |&second: &u64| {
+                let report = StoreReport { epoch: map.epoch, is_unfit: is_unfit(second), ..StoreReport::default() };
+                reports.record(&map, at(second), store, report);
+                reports.health(&map, at(second), &|_| false).stuck.contains(&store)
+            };
+            Vec::from_iter((0..100).filter(is_stuck))
+        };
+        assert_eq!(stuck_seconds(|second| second % 10 != 0).first(), Some(&15));
+        assert_eq!(stuck_seconds(|second| second % 10 < 4), [0; 0]);
+        assert_eq!(stuck_seconds(|second| second < 90).last(), Some(&89));
+    }
 }
