@@ -360,6 +360,8 @@ impl Phase {
             }
             // The light load of the probes may fit a narrow link.
             LastingFault::NarrowLink(_) => false,
+            // Nodes in different regions may have several times the delay of the others, which is no fault.
+            LastingFault::SlowNetwork(ms) if ms * MS < 8 * cluster.plan.lan.delay_ns.1 => false,
             LastingFault::SlowNetwork(_) | LastingFault::PacketLoss(_) => self.has_sound_peers(n, 2),
             LastingFault::SlowDisk(_) | LastingFault::StarvedCpu(_) => self.has_sound_peers(n, 1),
             // A procedure of the operator may have started the node again.
