@@ -78,6 +78,9 @@ pub struct StoreReport {
     pub settled: Vec<(ShardId, u64)>,
     /// The size in bytes of each shard that the store leads.
     pub sizes: Vec<(ShardId, u64)>,
+    /// The part of each such size that change logs take, if there is one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub change_log_sizes: Vec<(ShardId, u64)>,
     /// The size of each keyspace with a limit in those shards, as far as it is measured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keyspace_sizes: Vec<KeyspaceSize>,

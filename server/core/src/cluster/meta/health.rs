@@ -233,8 +233,10 @@ impl Reports {
         self.roll_call.on_report(from);
         node.heard_ns = now.boot_ns;
         node.epoch = node.epoch.max(report.epoch);
+        let change_log_sizes = BTreeMap::from_iter(report.change_log_sizes.drain(..));
         for (shard, bytes) in report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()) {
-            self.has_news |= self.sizes.record(shard, bytes, map.settings.split_bytes);
+            let log_bytes = change_log_sizes.get(&shard).copied().unwrap_or(0);
+            self.has_news |= self.sizes.record(shard, bytes, log_bytes, map.settings.split_bytes);
         }
         let is_current = |&(shard, revision): &(ShardId, u64)| map.shard(shard).is_some_and(|s| s.revision == revision);
         report.settled.retain(is_current);

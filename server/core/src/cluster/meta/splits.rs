@@ -191,9 +191,10 @@ impl<'a> Splits<'a> {
 
     /// Returns the size of `shard`, or 0 if that includes the keys of its sibling or a split would not divide it.
     fn divisible_bytes(&self, map: &ClusterMap, shard: ShardId) -> u64 {
-        let size = self.size(shard);
+        let sizes = &self.reports.sizes.data_bytes;
+        let size = sizes.get(&shard).copied().unwrap_or(0);
         let siblings = map.parent_of(shard).and_then(|parent| map.children_of(parent)).into_iter().flatten();
-        let is_skewed = siblings.filter_map(|id| self.reports.sizes().get(&id)).any(|&bytes| bytes < size / SKEW_MAX);
+        let is_skewed = siblings.filter_map(|id| sizes.get(&id)).any(|&bytes| bytes < size / SKEW_MAX);
         if is_skewed || self.rewriting.contains(&shard) { 0 } else { size }
     }
 

@@ -42,6 +42,8 @@ pub struct Model {
     /// The size of each shard, and the free space of each store, bytes.
     pub sizes: BTreeMap<ShardId, u64>,
     pub free_bytes: Option<u64>,
+    /// The part of each size that change logs take, bytes.
+    pub change_log_sizes: Vec<(ShardId, u64)>,
     /// The disk size of the nodes whose free space follows from their replicas. A copy takes its space at once.
     pub disk_bytes: BTreeMap<NodeId, u64>,
     /// The shards whose replicas have inherited tables.
@@ -96,6 +98,7 @@ impl Model {
             profiles: BTreeMap::new(),
             sizes: BTreeMap::new(),
             free_bytes: None,
+            change_log_sizes: Vec::new(),
             disk_bytes: BTreeMap::new(),
             rewriting: Vec::new(),
             extra_settled,
@@ -222,7 +225,8 @@ impl Model {
             let profile = self.profiles.get(&store.node).filter(is_unlisted).cloned();
             let space = self.free_bytes.map(|free_bytes| SpaceReport { free_bytes, ..Default::default() });
             let space = self.limited_space(store.node).or(space);
-            let report = StoreReport { profile, sizes, rewriting, space, ..report };
+            let change_log_sizes = self.change_log_sizes.clone();
+            let report = StoreReport { profile, sizes, change_log_sizes, rewriting, space, ..report };
             let full = self.full.contains(&store.node).then(|| SpaceReport { is_full: true, ..Default::default() });
             self.controller.on_report(self.now, store, StoreReport { space: full.or(report.space), ..report });
         }

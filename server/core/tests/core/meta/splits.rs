@@ -83,3 +83,14 @@ fn one_large_routing_key_causes_one_split() {
     model.run(10);
     assert_eq!(data_shards(&model), [1, 4, 5]);
 }
+
+#[test]
+fn change_logs_cause_no_split() {
+    for (log_gib, expected) in [(190, &[0, 1][..]), (50, &[1, 4, 5])] {
+        let mut model = Model::new(3, 1, 2);
+        model.sizes = [(shard(0), 200 * GIB)].into();
+        model.change_log_sizes = vec![(shard(0), log_gib * GIB)];
+        model.run(10);
+        assert_eq!(data_shards(&model), expected);
+    }
+}

@@ -3,7 +3,7 @@
 use crate::store::handlers::ClusterHandler;
 use ringkv_core::link_health::LinkHealth;
 use ringkv_core::meta::report_interval_ns;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::Ticket;
 use ringkv_wire::msg::meta::{ClockReading, MetaMessage, StoreReport};
 use ringkv_wire::msg::recovery::Description;
@@ -33,7 +33,12 @@ impl ClusterHandler<'_> {
         let takes_sizes = self.cluster.reporter.takes_sizes(now.boot_ns, map, to, || self.env.host.random());
         let settled = self.cluster.reporter.settled(map);
         let listed = map.node(self.env.config.id.node).map(|node| node.profile());
-        let led = self.shards.iter().filter(|state| state.replica.is_leader());
+        let led = || self.shards.iter().filter(|state| state.replica.is_leader());
+        let change_log_sizes = led().filter_map(|state| {
+            let sizes = state.tree.estimator().table_bytes_by_keyspace();
+            let bytes: u64 = sizes.range(KeyspaceId::CHANGE_LOGS..).map(|(_, bytes)| bytes).sum();
+            (bytes > 0).then_some((state.shard, bytes))
+        });
         let incoming = self.shards.iter().filter_map(|state| {
             let awaited = state.replica.has_discarded_tree().then_some((0, 0));
             let (received, total) = self.snapshots.incoming_progress(state.key()).or(awaited)?;
@@ -44,7 +49,8 @@ impl ClusterHandler<'_> {
             profile: (listed.as_ref() != Some(&self.env.config.profile)).then(|| self.env.config.profile.clone()),
             reset_token: self.env.reset_token,
             settled,
-            sizes: led
+            change_log_sizes: change_log_sizes.collect(),
+            sizes: led()
                 .map(|state| (state.shard, state.tree.levels().table_bytes() + state.tree.memtables().bytes() as u64))
                 .collect(),
             keyspace_sizes: if takes_sizes && self.env.is_serving() {

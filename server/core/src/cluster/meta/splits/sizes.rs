@@ -14,6 +14,8 @@ struct PoolTotal {
 #[derive(Debug, Default)]
 pub struct ShardSizes {
     pub bytes: BTreeMap<ShardId, u64>,
+    /// The same without the change logs. Both children keep all of those, so they would cause one split after another.
+    pub data_bytes: BTreeMap<ShardId, u64>,
     /// The largest size since the last recount.
     pub largest_bytes: u64,
     pools: BTreeMap<u8, PoolTotal>,
@@ -21,9 +23,11 @@ pub struct ShardSizes {
 
 impl ShardSizes {
     /// Records a size. Returns whether it is the shard's first, or takes the shard or its pool past the split size.
-    pub fn record(&mut self, shard: ShardId, bytes: u64, split_bytes: u64) -> bool {
-        self.largest_bytes = self.largest_bytes.max(bytes);
-        let old = self.bytes.insert(shard, bytes);
+    pub fn record(&mut self, shard: ShardId, all_bytes: u64, log_bytes: u64, split_bytes: u64) -> bool {
+        self.largest_bytes = self.largest_bytes.max(all_bytes);
+        self.bytes.insert(shard, all_bytes);
+        let bytes = all_bytes.saturating_sub(log_bytes);
+        let old = self.data_bytes.insert(shard, bytes);
         let pool = self.pools.entry(shard.pool()).or_default();
         let old_total = pool.bytes;
         pool.shards += u128::from(old.is_none());
@@ -35,10 +39,10 @@ impl ShardSizes {
     /// Forgets the shards that `map` does not list, and computes the totals anew.
     pub fn recount(&mut self, map: &ClusterMap) {
         self.bytes.retain(|&shard, _| map.shard(shard).is_some());
-        self.largest_bytes = 0;
+        self.data_bytes.retain(|shard, _| self.bytes.contains_key(shard));
+        self.largest_bytes = self.bytes.values().copied().max().unwrap_or(0);
         self.pools.clear();
-        for (shard, &bytes) in &self.bytes {
-            self.largest_bytes = self.largest_bytes.max(bytes);
+        for (shard, &bytes) in &self.data_bytes {
             let pool = self.pools.entry(shard.pool()).or_default();
             pool.shards += 1;
             pool.bytes += u128::from(bytes);
