@@ -28,7 +28,9 @@ impl NetHandler<'_> {
         }
         let led = self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
         let uncommitted_bytes: usize = led.map(|replica| replica.uncommitted_bytes()).sum();
-        let is_slow = self.env.commit_time > CommitTime::from_ns(SLOW_NS);
+        // A store with a faulty link takes all of its peers for faulty. They may be sound, and serve a retry at once.
+        let may_be_the_cause = self.env.has_fault && self.is_without_leaders();
+        let is_slow = self.env.commit_time > CommitTime::from_ns(SLOW_NS) && !may_be_the_cause;
         self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 
@@ -37,7 +39,11 @@ impl NetHandler<'_> {
         let has_fault = |store| self.env.unfit_peers.get(&store).is_some_and(Fitness::has_fault);
         let is_substitute = |store| store != self.env.config.id && !has_fault(store);
         let mut eventual = self.shards.eventual.keys().filter_map(|&shard| self.env.map.shard(shard));
-        !self.shards.iter().any(|state| state.replica.is_leader()) && eventual.all(|it| it.stores().any(is_substitute))
+        self.is_without_leaders() && eventual.all(|it| it.stores().any(is_substitute))
+    }
+
+    fn is_without_leaders(&self) -> bool {
+        !self.shards.iter().any(|state| state.replica.is_leader())
     }
 
     /// Tells the peers that this store is receiving messages of `bytes` bytes in total, if that is a lot.

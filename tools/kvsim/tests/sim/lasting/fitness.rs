@@ -85,6 +85,28 @@ fn eventual_calls_leave_a_coordinator_whose_reads_hang() {
     wait_for_status(&harness, "disk stalled");
 }
 
+#[test]
+fn eventual_gets_in_flight_leave_a_coordinator_whose_links_to_its_peers_stall() {
+    let (harness, n) = start_with_coordinator();
+    // The slow network raises the coordinator's commit time, and so its wait for the other owners.
+    inject(&harness, n, LastingFault::SlowNetwork(450), 30_000);
+    harness.sleep(2_200);
+    inject(&harness, n, LastingFault::Filter(Direction::Both, PacketFilter::Above(0)), 30_000);
+    let timed_get = |number: u64| {
+        let key = harness.caller.eventual(harness.keyspace, "key").timeout_ms(20_000);
+        let exec = harness.cluster.exec.clone();
+        async move {
+            exec.sleep(number * 100 * MS).await;
+            let start_ns = exec.now_ns();
+            assert!(key.get().await.is_ok());
+            (exec.now_ns() - start_ns) / MS
+        }
+    };
+    let waits_ms = harness.run(join_all((0..60).map(timed_get)));
+    assert!(waits_ms.iter().any(|&ms| ms > 1_000), "no get has met the fault");
+    assert!(waits_ms.iter().all(|&ms| ms < 2_500), "{waits_ms:?}");
+}
+
 /// Asserts that all calls succeed from 5 s after the start of `fault`, and that no leader returns while it lasts.
 fn assert_served_despite(fault: LastingFault, reach: Reach) {
     let (harness, n) = start_with_coordinator();
