@@ -105,6 +105,7 @@ pub fn meta() -> Vec<Vec<u8>> {
         reset_token: Some(5),
         settled: vec![(shard, 3)],
         sizes: vec![(shard, 100)],
+        change_log_sizes: Vec::new(),
         keyspace_sizes: vec![ringkv_wire::store_status::KeyspaceSize { keyspace: KeyspaceId(1), shard, bytes: 50 }],
         incoming: vec![(shard, 1, 2)],
         damaged: vec![(shard, ReplicaId(3))],
