@@ -20,6 +20,7 @@ const JSON: u8 = 2;
 /// The body of a [`Kind::Meta`](crate::frame::Kind::Meta) message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "most messages are reports, so a box would save nothing")]
 pub enum MetaMessage {
     /// A committed cluster map. It has a binary encoding; the other messages are JSON.
     #[serde(skip)]
