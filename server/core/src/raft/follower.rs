@@ -5,6 +5,7 @@ use super::log::Log;
 use super::{INDEX_MAX, Raft, Role};
 use crate::effects::{Effects, Outgoing};
 use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
@@ -71,6 +72,8 @@ impl Raft {
             return self.send(from, self.reject(round, hint), out);
         }
         let last_new = prev_index + entries.len() as u64;
+        // A leader that misses an acknowledgment sends an empty append. The first reply may be stuck on its link.
+        let link = if entries.is_empty() { Link::Control } else { Link::Append };
         if !self.append_entries(entries, out) {
             return;
         }
@@ -79,7 +82,7 @@ impl Raft {
         // acknowledged up to the commit index.
         let index = last_new.max(self.commit);
         let body = PeerBody::AppendReply { round, accepted: true, index, term: 0, wall_ms: self.now.wall_ms };
-        out.after_persist.push((from, Outgoing::control(self.term, body)));
+        out.after_persist.push((from, Outgoing { term: self.term, body, link }));
     }
 
     /// Returns whether the leader of `term`, whose log has `entry` (index and term), lacks an entry that this replica

@@ -29,7 +29,7 @@ const PACKET_PROBE_BYTES: usize = 1_500;
 const JUMBO_PROBE_TICKS: u32 = 16 * PROBE_TICKS;
 /// The ticks between two pairs of such probes to a demoted store.
 const LOAD_PROBE_TICKS: u32 = 8 * PROBE_TICKS;
-/// The ticks after which a stalled link is opened anew. TCP does not close a connection that is still acknowledged.
+/// The ticks after which a stalled link is opened anew. After a congestion, TCP may wait minutes to retransmit.
 const RECONNECT_TICKS: u32 = 64;
 /// The cap on the delays that a peer reports, so that the limits that follow from them cannot overflow.
 pub(super) const REPORTED_NS_MAX: u64 = u64::MAX >> 8;
@@ -42,6 +42,8 @@ pub enum Probe {
     Send(usize),
     /// Open those two links anew.
     Reconnect,
+    /// Open the control link anew.
+    ReconnectControl,
 }
 
 /// What a store knows about one of its peers. All times are boot times.
@@ -62,6 +64,8 @@ pub(super) struct Peer {
     late_ns: u64,
     /// Whether the links have yet to deliver a fully padded probe after a stall.
     is_unproven: bool,
+    /// The ticks since the peer has echoed a heartbeat.
+    unechoed_ticks: u32,
     /// The ticks for which the peer has reported a stalled link.
     stalled_ticks: u32,
     /// The time since which a link has been stalled, in either direction.
@@ -74,6 +78,7 @@ impl Peer {
         // Clock drift can put an echo a little into the future. Any other one is from before a restart.
         let is_echo_of_this_boot = (started_ns + 1..now_ns + SAMPLE_NS_MAX).contains(&heartbeat.echo_ns);
         if is_echo_of_this_boot {
+            self.unechoed_ticks = 0;
             let sample_ns = (now_ns.saturating_sub(heartbeat.echo_ns) + self.late_ns).min(SAMPLE_NS_MAX);
             self.round_trip_ns = (3 * self.round_trip_ns + sample_ns) / 4;
         }
@@ -111,7 +116,7 @@ impl Peer {
     }
 
     pub fn tick(&mut self, now_ns: u64) {
-        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks] {
+        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks, &mut self.unechoed_ticks] {
             *ticks = ticks.saturating_add(1);
         }
         self.is_unproven |= self.has_silent_link();
@@ -145,6 +150,7 @@ impl Peer {
         // A narrow link shows only under load, which a demoted store lacks.
         let is_load_due = ticks % LOAD_PROBE_TICKS < 2 && self.state().is_some_and(|state| state.is_demoted);
         match self.stalled_ticks {
+            _ if self.unechoed_ticks % RECONNECT_TICKS == RECONNECT_TICKS - 1 => Some(Probe::ReconnectControl),
             0 if is_load_due || ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
             0 if ticks.is_multiple_of(PACKET_PROBE_TICKS) => Some(Probe::Send(PACKET_PROBE_BYTES)),
             stalled @ 1.. if stalled.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),

@@ -265,6 +265,7 @@ impl HealthHandler<'_> {
                     links.reconnect(now, &self.env.host, peer, Link::Append);
                     links.reconnect(now, &self.env.host, peer, Link::Bulk);
                 }
+                Some(Probe::ReconnectControl) => links.reconnect(now, &self.env.host, peer, Link::Control),
                 Some(Probe::Reconnect) | None => {}
             }
         }

@@ -38,12 +38,10 @@ impl ReplicationHandler<'_> {
         let key = self.shards[slot].key();
         let generation = self.shards[slot].generation;
         let shard = key.shard;
-        let wrap = |(to, Outgoing { term, body, .. }): (MemberId, Outgoing)| {
-            (to.store, PeerMessage { shard, generation, from: key.id, to: to.replica, term, body })
+        let wrap = |(to, Outgoing { term, body, link }): (MemberId, Outgoing)| {
+            (to.store, link, PeerMessage { shard, generation, from: key.id, to: to.replica, term, body })
         };
-        for (to, outgoing) in effects.send.drain(..) {
-            let link = outgoing.link;
-            let (to, message) = wrap((to, outgoing));
+        for (to, link, message) in effects.send.drain(..).map(wrap) {
             self.net.links.send(to, link, message);
         }
         if !effects.persist.is_empty() {

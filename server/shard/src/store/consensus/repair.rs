@@ -20,6 +20,8 @@ const REQUEST_TIMEOUT_NS: u64 = 1_000_000_000;
 /// Base delay before the next request after a peer replied `Unavailable`, ns. It is short, because that peer may be
 /// flushing the needed tables. It doubles with each attempt, up to 3 times.
 const REQUEST_RETRY_NS: u64 = 200_000_000;
+/// The number of requests that go only to fit peers.
+const FIT_PEER_ATTEMPTS: u32 = 8;
 
 impl SnapshotHandler<'_> {
     /// Advances all repairs: detects corruption, resumes paused replays, and requests tables from peers.
@@ -56,7 +58,12 @@ impl SnapshotHandler<'_> {
         let leader = state.replica.raft.leader().filter(|&leader| leader != me);
         let voters = state.replica.raft.config().1.voters.iter().copied();
         let others = voters.filter(|&voter| voter != me && Some(voter) != leader);
-        let peers: Vec<MemberId> = leader.into_iter().chain(others).collect();
+        let mut peers: Vec<MemberId> = leader.into_iter().chain(others).collect();
+        // A hung disk offers tables that it cannot send. It may still have the only intact ones.
+        let is_fit = |peer: &MemberId| !self.env.unfit_peers.contains_key(&peer.store);
+        if state.replica.repair.attempts < FIT_PEER_ATTEMPTS && peers.iter().any(is_fit) {
+            peers.retain(is_fit);
+        }
         let Some(&to) = peers.get(state.replica.repair.attempts as usize % peers.len().max(1)) else { return false };
         let snapshot = self.env.host.random();
         let key = state.key();

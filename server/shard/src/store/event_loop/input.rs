@@ -140,10 +140,8 @@ impl Store {
         self.dispatch_events(now);
         self.use_accepted_links(now);
         if let Some(epoch) = epoch.filter(|_| self.net.conns.is_open(conn)) {
-            // The backoff toward such a peer lasts seconds, during which the answers to its messages would be dropped.
-            if self.net.links.is_one_of_many(peer) {
-                self.net.links.retry_now(peer);
-            }
+            // The answers to the peer's messages are dropped until the links to it are open.
+            self.net.links.retry_now(peer);
             self.cluster().on_greeted(peer, epoch);
         }
     }

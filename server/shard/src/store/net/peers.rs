@@ -375,13 +375,17 @@ impl PeerLinks {
         self.suspects.insert((peer, link));
     }
 
-    /// Ends the backoff of the links to `peer`, which has turned out to be reachable.
+    /// Ends the backoff of the links to `peer`, which has turned out to be reachable. Its announced address counts as
+    /// new again, because an attempt at an old address takes seconds to time out.
     pub(crate) fn retry_now(&mut self, peer: StoreId) {
         for link in LINKS {
-            if let Some(PeerLink { state: LinkState::Down { retry_ns }, .. }) = self.by_peer.get_mut(&(peer, link)) {
+            let Some(peer_link) = self.by_peer.get_mut(&(peer, link)) else { continue };
+            peer_link.announced = None;
+            if let LinkState::Down { retry_ns } = &mut peer_link.state {
                 self.dials.remove(&(*retry_ns, (peer, link)));
                 *retry_ns = 0;
                 self.dials.insert((0, (peer, link)));
+                peer_link.address = None;
             }
         }
     }

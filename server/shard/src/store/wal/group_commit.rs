@@ -12,6 +12,7 @@ use crate::store::wal::WalState;
 use futures_util::FutureExt;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::{AppendFuture, Record};
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
@@ -31,7 +32,7 @@ pub(crate) struct AfterSync {
     /// The sequence number to report as persisted to each Raft replica, or the log index for an eventual one.
     pub(crate) persist_seqs: Vec<(ReplicaKey, u64)>,
     /// Messages that promise durability, such as votes and acknowledgments.
-    pub(crate) messages: Vec<(StoreId, PeerMessage)>,
+    pub(crate) messages: Vec<(StoreId, Link, PeerMessage)>,
     /// Flushes and tree replacements, which must not get ahead of the WAL.
     pub(crate) tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
 }
@@ -41,7 +42,7 @@ pub(crate) enum Submission {
     /// [`WalState::poll_durable`] writes the batch.
     Started,
     /// There was nothing to write. The caller sends these messages, because all that they promise is durable.
-    Empty(Vec<(StoreId, PeerMessage)>),
+    Empty(Vec<(StoreId, Link, PeerMessage)>),
 }
 
 /// The batch being built and the batches in flight.
@@ -95,7 +96,7 @@ impl WalState {
     }
 
     /// Sends `messages` once this iteration's batch and all earlier batches are durable.
-    pub(crate) fn send_after_sync(&mut self, messages: impl Iterator<Item = (StoreId, PeerMessage)>) {
+    pub(crate) fn send_after_sync(&mut self, messages: impl Iterator<Item = (StoreId, Link, PeerMessage)>) {
         self.batches.current.messages.extend(messages);
     }
 

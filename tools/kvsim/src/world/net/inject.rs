@@ -156,6 +156,15 @@ impl Net {
         self.run_after(delay_ns, move |net| net.abort(id, 1 - side));
     }
 
+    /// Makes the present connections of `machine` send nothing for `ns`, without a user timeout. `sides` selects their
+    /// ends: 0 has dialed, and 1 has accepted.
+    pub fn postpone(&self, machine: Machine, sides: &[usize], ns: u64) {
+        let mut state = self.0.state.borrow_mut();
+        let ends = state.conns.values_mut().flat_map(|conn| conn.ends.iter_mut().enumerate());
+        let selected = ends.filter(|(side, _)| sides.contains(side)).filter_map(|(_, end)| end.as_mut());
+        selected.filter(|end| end.machine == machine).for_each(|end| end.sending_until_ns = self.0.exec.now_ns() + ns);
+    }
+
     /// Makes a random connection between two machines half-open. One side drops the connection, and the other side gets
     /// no response for `silent_ns`, as if a NAT gateway had lost its state.
     pub fn half_open(&self, a: Machine, b: Machine, silent_ns: u64) {

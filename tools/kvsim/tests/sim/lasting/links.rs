@@ -320,3 +320,54 @@ fn failed_transfer_ends_soon_once_a_slow_network_has_recovered() {
     harness.cluster.net.heal_links_except(|_, _| false);
     assert!(harness.put_with_timeout("k0", 10, 6_000));
 }
+
+/// After a congestion, TCP's retransmission timeout can reach 120 s. The user timeout is checked only when it expires.
+#[test]
+fn connections_that_await_a_late_retransmission_are_replaced() {
+    for sides in [&[0, 1][..], &[0], &[1]] {
+        let harness = start(setup());
+        start_writers(&harness);
+        harness.cluster.nodes.iter().for_each(|node| harness.cluster.net.postpone(node.machine, sides, FAULT_MS * MS));
+        assert!(failed_puts(&harness, 10, 20) > 0);
+        harness.sleep(20_000);
+        assert_eq!((failed_puts(&harness, 10, 300), problems(&harness).as_str()), (0, "healthy"), "{sides:?}");
+    }
+}
+
+/// Bug: a link that was closed once at the new address then waited for a timeout at the old one.
+#[test]
+fn nodes_with_new_addresses_form_a_majority_at_once() {
+    for delay_ms in [0, 100, 300, 700] {
+        let harness = start(Setup { nodes: 4, ..setup() });
+        let cluster = &harness.cluster;
+        let owners = Vec::from_iter(cluster.map().shards[0].replicas.iter().map(|it| harness.machine(it.store.node)));
+        owners.iter().for_each(|&n| cluster.kill(n, true));
+        for &n in &owners[..2] {
+            cluster.change_address(n);
+            cluster.start(n);
+            harness.sleep(delay_ms);
+        }
+        let is_listed = |n: &usize| cluster.map().nodes.iter().any(|node| node.address == cluster.nodes[*n].address());
+        assert!(harness.poll(3_600, || owners[..2].iter().all(is_listed)), "{delay_ms} ms between the starts");
+    }
+}
+
+#[test]
+fn repair_takes_no_tables_from_a_hung_disk() {
+    let harness = Setup { nodes: 5, ..Setup::default() }.start();
+    harness.admin(admin::Command::AlterKeyspace { name: "default".into(), replicas: 5, whole_pool: true });
+    harness.settle();
+    (0..3).for_each(|_| harness.write_all());
+    harness.sleep(2_000);
+    let leader = harness.leader(SHARD);
+    let mut followers = (0..5).filter(|&n| n != leader);
+    let [hung, corrupt] = [followers.next(), followers.next()].map(|n| n.expect("the shard has followers"));
+    inject(&harness, hung, LastingFault::HungDisk, FAULT_MS);
+    inject(&harness, corrupt, LastingFault::Cut(Direction::With(leader)), FAULT_MS);
+    harness.sleep(5_000);
+    harness.tables(corrupt).iter().for_each(|path| harness.corrupt_footer(corrupt, path));
+    harness.cluster.kill(corrupt, false);
+    harness.cluster.start(corrupt);
+    assert!(harness.find_corruption(corrupt).is_some());
+    assert!(harness.poll(8_000, || harness.find_corruption(corrupt).is_none()));
+}

@@ -10,11 +10,13 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link};
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::protocol::check_member;
 
 /// The time from a dial within which the peer's greeting must follow its hello, ns.
 const GREETING_TIMEOUT_NS: u64 = 15_000_000_000;
+/// The time per earlier failure for which a dial may wait at another address than the announced one, ns.
+const OLD_ADDRESS_WAIT_NS: u64 = 200_000_000;
 /// The largest greeting that a store reads.
 const GREETING_BYTES_MAX: usize = 1 << 20;
 
@@ -36,7 +38,7 @@ impl NetHandler<'_> {
     }
 
     /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
-    /// lead shards although no client can reach it. Also abandons an attempt once gossip announces a new address,
+    /// lead shards although no client can reach it. Also abandons an attempt if gossip announces another address,
     /// because it could take seconds to time out.
     pub(crate) fn close_outdated_links(&mut self, now: Now) {
         for (peer, link) in std::mem::take(&mut self.net.links.unsettled) {
@@ -45,7 +47,13 @@ impl NetHandler<'_> {
             let address = &peer_link.address;
             let (conn, may_be_outdated) = match peer_link.state {
                 LinkState::Up { conn } => (conn, address.as_ref() != self.env.map.address(peer)),
-                LinkState::Opening { conn } => (conn, announced().is_some_and(|new| Some(new) != peer_link.announced)),
+                LinkState::Opening { conn } => {
+                    let has_answered =
+                        self.net.links.awaits_greeting(conn) || self.net.links.accepted.contains_key(&conn);
+                    let wait_ns = u64::from(peer_link.failures) * OLD_ADDRESS_WAIT_NS;
+                    let is_late = !has_answered && now.boot_ns > peer_link.dialed_ns + wait_ns;
+                    (conn, announced().is_some_and(|new| is_late || Some(new) != peer_link.announced))
+                }
                 LinkState::New | LinkState::Down { .. } => continue,
             };
             if may_be_outdated || matches!(peer_link.state, LinkState::Opening { .. }) {
@@ -143,14 +151,13 @@ impl NetHandler<'_> {
     /// Sends votes and acknowledgments whose state is durable.
     ///
     /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
-    pub(crate) fn send_synced_messages(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
-        for (to, message) in messages {
+    pub(crate) fn send_synced_messages(&mut self, messages: Vec<(StoreId, Link, PeerMessage)>) {
+        for (to, link, message) in messages {
             if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_none() {
                 continue;
             }
             // A store whose own link is not established may still turn out to be a rolled-back copy.
-            let goes_back =
-                matches!(message.body, PeerBody::AppendReply { .. }) && self.net.links.is_link_up(to, Link::Control);
+            let goes_back = link == Link::Append && self.net.links.is_link_up(to, Link::Control);
             if !(goes_back && self.net.conns.send_append_reply(to, &message)) {
                 self.net.links.send(to, Link::Control, message);
             }
