@@ -503,15 +503,17 @@ impl<W> Participant<W> {
         true
     }
 
-    /// Gives the waiting parts the locks that have become free, in the order of their arrival.
+    /// Gives the waiting parts the locks that have become free, in the order of their arrival. Refuses them if a
+    /// snapshot `is_holding` the log.
     pub fn grant<R>(
         &mut self,
         now_ns: u64,
+        is_holding: bool,
         state: &TransactionState,
         early_failure: impl Fn(&Part) -> Option<PartResult>,
         out: &mut Output<R>,
     ) {
-        if !std::mem::take(&mut self.has_changed) {
+        if !std::mem::take(&mut self.has_changed) && !is_holding {
             return;
         }
         self.may_grant_turns = true;
@@ -519,8 +521,8 @@ impl<W> Participant<W> {
         while let Some((&ticket, waiting)) = self.parts.range(next..).next() {
             next = ticket + 1;
             let is_abandoned = now_ns >= waiting.heard_ns + UNREPEATED_NS;
-            // A part that waited during a drain could block its other shards, which the same snapshot drains.
-            let is_refused = self.is_draining() || is_abandoned;
+            // A part that waited for a snapshot could block its other shards, which the same snapshot drains.
+            let is_refused = is_holding || self.is_draining() || is_abandoned;
             let awaits_turn = self.awaits_turn(Waiter::Part(ticket));
             let is_due = if awaits_turn {
                 self.must_restart(now_ns, waiting)

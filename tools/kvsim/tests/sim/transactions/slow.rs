@@ -1,13 +1,17 @@
 //! Transactions and snapshots on a cluster whose nodes are all slow.
 
-use super::{commit, increments};
+use super::{HOME, OTHER, Script, commit, increments, two_groups};
 use crate::harness::{MS, Setup};
 use kvsim::faults::lasting::LastingFault;
 use kvsim::workload::snapshot::SnapshotReader;
+use kvsim::world::cluster::KEYSPACE;
 use kvsim::world::net::EventSink;
 use kvsim::world::rng::{SimRng, Stream};
+use ringkv_session::Command;
 use ringkv_session::snapshot::PinLevel;
 use ringkv_shard::config::StoreLimits;
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::transaction::turn::{Reservation, TurnStep};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -68,4 +72,27 @@ fn snapshots_and_transactions_succeed_with_commits_of_2_s() {
 #[ignore = "run by .ci/slow"]
 fn snapshots_and_transactions_succeed_with_one_slow_link() {
     snapshots_beside_transactions(&[LastingFault::SlowLink(1, 900)], 100_000);
+}
+
+/// Bug: the part got its locks during the hold, so it could not vote, and kept its other shard from draining.
+#[test]
+fn snapshot_does_not_wait_for_a_part_that_awaited_a_turn() {
+    let script = Script::new(two_groups());
+    let turn = |step| {
+        let keys = vec![(script.b.clone().into(), true)];
+        let payload = Reservation { step, owner: 1, duration_ms: 1_000, writes: true, keys, ..Default::default() };
+        let query = Query { shard: OTHER, keyspace: KEYSPACE, kind: QueryKind::Turn, payload: payload.encode() };
+        script.call(Command::Query(query))
+    };
+    script.commit(increments([&script.a, &script.b])).expect("the transaction must commit");
+    script.drain();
+    turn(TurnStep::Take);
+    let transaction = script.start_commit(increments([&script.a, &script.b]));
+    script.reach("only the first part is prepared", || (script.parts(HOME), script.parts(OTHER)) == (1, 0));
+    let reader = SnapshotReader::new(script.caller.clone(), SimRng::new(0, Stream::Client, 1)).timeout_ms(500);
+    let snapshot = script.spawn(async move { reader.take(PinLevel::Snapshot, async |_| ()).await });
+    script.reach("a shard is held", || script.counter("holds") > 0);
+    turn(TurnStep::End);
+    script.wait_for(snapshot).expect("both shards must drain");
+    script.wait_for(transaction).expect("the transaction must commit afterwards");
 }

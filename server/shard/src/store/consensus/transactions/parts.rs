@@ -138,6 +138,7 @@ impl TransactionHandler<'_> {
             let applied = &state.replica.transactions;
             leader.core.participant.grant(
                 now.boot_ns,
+                self.consensus.holds.id_of(state.shard).is_some(),
                 applied,
                 |part| early_failure(now, state, part),
                 &mut leader.core.out,
