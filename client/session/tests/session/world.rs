@@ -272,7 +272,7 @@ impl World {
         self.set_time(end);
     }
 
-    fn set_time(&mut self, boot_ns: u64) {
+    pub fn set_time(&mut self, boot_ns: u64) {
         self.now.wall_ms += (boot_ns - self.now.boot_ns) / 1_000_000;
         self.now.boot_ns = boot_ns;
     }

@@ -353,6 +353,8 @@ impl EventualReplyHandler<'_> {
         let listed = self.map.current.as_ref().and_then(|map| map.shard(*shard)).map_or(1, |info| info.replicas.len());
         let owners = if *route == Route::Any { listed as u32 } else { 1 };
         if let Some(rounds) = backoff.failures.checked_sub(owners) {
+            // An owner with a hung disk cannot install the map that replaces it, so it never answers `Moved`.
+            self.map.refresh(Refresh::Unreachable);
             let wait_ns = backoff_ns(rounds + 1, self.rng.next_u64());
             backoff.ready_ns = (now.boot_ns + wait_ns).max(self.retry_budget.take(now.boot_ns));
         }

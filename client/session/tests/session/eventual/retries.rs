@@ -153,7 +153,9 @@ fn owners_that_keep_refusing_are_tried_with_a_backoff_until_the_deadline() {
             w.reject(&request, Status::DiskFull, None);
             w.poll();
         }
-        w.advance_ms(1);
+        // A longer step could leave the last attempt unanswered until the deadline.
+        w.set_time(w.session.next_deadline_ns());
+        w.poll();
     }
     assert!((50..200).contains(&attempts), "{attempts}");
     assert_eq!(w.failure(call), (Some(Status::DiskFull), Outcome::NotApplied));
@@ -170,4 +172,16 @@ fn drop_of_the_keyspace_ends_its_calls() {
     (0..2).for_each(|_| w.refuse_at(b, Status::UnknownKeyspace));
     assert_eq!(w.result(lost), Err(Error::KeyspaceDropped { keyspace: LWW, outcome: Outcome::Unknown }));
     assert_eq!(w.result(refused), Err(Error::KeyspaceDropped { keyspace: LWW, outcome: Outcome::NotApplied }));
+}
+
+#[test]
+fn map_is_refreshed_once_all_owners_have_refused() {
+    let (mut w, owners) = world();
+    w.advance_ms(1_000);
+    w.start(get("k"));
+    for owner in owners {
+        assert_eq!(w.session.stats().map_refetches, 0);
+        w.refuse_at(owner, Status::Busy);
+    }
+    assert_eq!(w.session.stats().map_refetches, 1, "a store with a hung disk may not know of its successor");
 }
