@@ -394,7 +394,9 @@ impl Group {
         // On a slow network, a transfer needs more trips than the silence of a leader that has stepped down.
         let is_transfer_quick = self.attempts == 0 && !monitor.has_slow_network();
         let prefers_transfer = is_transfer_quick || !may_step_down;
-        match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
+        // This store may have the blame for the slow link to a voter whose other links are slow too.
+        let is_no_gain = |member| monitor.has_slow_network() && self.is_distant(monitor, member);
+        match self.successor(monitor, raft, |member| is_unable || (is_staying(member) && !is_no_gain(member))) {
             // Between equal voters, leadership would move back and forth.
             Some(best) if best.priority < own && prefers_transfer => {
                 Some(Input::TransferLeader { to: Some(best.member) })

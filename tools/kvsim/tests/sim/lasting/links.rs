@@ -352,6 +352,17 @@ fn nodes_with_new_addresses_form_a_majority_at_once() {
     }
 }
 
+/// Bug: the other ends took the blame for the two links, and kept trying to transfer to their common end.
+#[test]
+fn leaders_come_to_rest_beside_a_node_with_two_slow_links() {
+    let harness = start(Setup { nodes: 5, ..setup() });
+    [1, 2].into_iter().for_each(|peer| inject(&harness, 0, LastingFault::SlowLink(peer, 750), FAULT_MS));
+    harness.sleep(30_000);
+    let elections = harness.cluster.checker.elections();
+    harness.sleep(30_000);
+    assert_eq!((harness.cluster.checker.elections(), failed_puts(&harness, 10, 5_000)), (elections, 0));
+}
+
 #[test]
 fn repair_takes_no_tables_from_a_hung_disk() {
     let harness = Setup { nodes: 5, ..Setup::default() }.start();
