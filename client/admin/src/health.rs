@@ -293,7 +293,8 @@ fn assess_shard(inputs: &Inputs<'_>, shard: &ShardInfo, problems: &mut BTreeMap<
         let votes = config.is_some_and(|config| replica.is_voter(config) || replica.is_outgoing(config));
         let link_problem = || match leader {
             Some(leader) => leader.replication_problem(replica),
-            // Without a leader, only the map tells that the other nodes cannot reach a store that answers here.
+            None if eventual::is_cut_off(inputs, shard.id, replica.id) => Some(Cause::Disconnected),
+            // A store with an old map does not know which peers it lacks.
             None => (inputs.map.node(replica.id.node)?.state == NodeState::Dead).then_some(Cause::Disconnected),
         };
         let cause = match votes || replica.role == ReplicaRole::Staying {

@@ -107,7 +107,7 @@ fn assess_replica(inputs: &Inputs<'_>, shard: ShardId, info: &ReplicaInfo) -> Re
 }
 
 /// Returns whether other owners of `shard` are running, and `store` has a connection to none of them.
-fn is_cut_off(inputs: &Inputs<'_>, shard: ShardId, store: StoreId) -> bool {
+pub(super) fn is_cut_off(inputs: &Inputs<'_>, shard: ShardId, store: StoreId) -> bool {
     let Some(Ok(status)) = inputs.replies.get(&store) else { return false };
     let owners = inputs.map.shard(shard).into_iter().flat_map(ShardInfo::previous).map(|owner| owner.store);
     let mut running = owners.filter(|&other| other != store && inputs.outage(other).is_none()).peekable();

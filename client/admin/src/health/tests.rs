@@ -172,6 +172,14 @@ fn a_dead_node_that_answers_is_named_although_its_shard_has_no_leader() {
 }
 
 #[test]
+fn a_store_that_reaches_no_peer_is_named_although_its_shard_has_no_leader() {
+    let mut scene = one_shard();
+    scene.replica(0).role = Role::Follower;
+    scene.store(2).unlinked_peers = scene.ids(&[0, 1]);
+    assert_eq!(Vec::from_iter(scene.health().problems[&Cause::Disconnected].stores.clone()), scene.ids(&[2]));
+}
+
+#[test]
 fn a_silent_node_is_named_by_its_state_in_the_map() {
     for (state, cause) in [(NodeState::Dead, Cause::Dead), (NodeState::Replaced, Cause::Replaced)] {
         let mut scene = Scene::new(4, 3, 0);
