@@ -7,7 +7,6 @@ use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
 use crate::store::shard_state::Slot;
-use ringkv_core::commit_time::{CommitTime, Timeout};
 use ringkv_core::effects::ReadState;
 use ringkv_core::freshness::{Freshness, Proof, renewal_ns};
 use ringkv_core::raft::Input;
@@ -18,8 +17,9 @@ use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// The longest time for which a follower holds a read. The client then tries another replica.
-const PROOF_WAIT: Timeout = Timeout { min_ms: 100, commits: 3 };
+/// The longest time for which a follower holds a read, ns. The client then tries another replica. The time does not grow
+/// on a slow cluster, because the leader can always answer, and a follower cannot tell whether only it is slow.
+const PROOF_WAIT_NS: u64 = 100_000_000;
 /// Maximum number of held reads per replica. Further reads are rejected as busy.
 const HELD_READS_MAX: usize = 4096;
 
@@ -143,18 +143,16 @@ impl ReadHandler<'_> {
         let applied = replica.applied;
         let has_leader = replica.remote_leader().is_some();
         let proof = replica.reads.stale.freshness.proof(applied);
-        // The commit time of an unfit store is no measure for the other replicas, which may answer at once.
-        let wait_ns = PROOF_WAIT.ns(if self.env.has_fault { CommitTime::default() } else { self.env.commit_time });
         let mut newest_ns = None;
         for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;
             if refusal.is_none() && proof.is_some_and(|proof| held.accepts(proof, applied)) {
                 self.serve_stale_read(slot, held.read, proof, OnExpired::Retry);
-            } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + wait_ns {
+            } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + PROOF_WAIT_NS {
                 self.refuse_stale_read(slot, &held.read, refusal.unwrap_or(Status::NotLeader));
             } else {
                 newest_ns = Some(received_ns);
-                self.consensus.held_reads_due_ns = self.consensus.held_reads_due_ns.min(received_ns + wait_ns);
+                self.consensus.held_reads_due_ns = self.consensus.held_reads_due_ns.min(received_ns + PROOF_WAIT_NS);
                 self.shards[slot].replica.reads.stale.held.push(held);
             }
         }
