@@ -224,7 +224,7 @@ pub fn heartbeat(bytes: &[u8]) -> bool {
     let peers = [Default::default()].into();
     for now_ns in [1, 1 << 40] {
         monitor.on_heartbeat(now_ns, Default::default(), heartbeat.clone());
-        monitor.tick(now_ns + 1, &peers, Default::default());
+        monitor.tick(now_ns + 1, &peers, Default::default(), |_| false);
     }
     monitor.heartbeats(0, Vec::new(), &peers).count() == 1
 }

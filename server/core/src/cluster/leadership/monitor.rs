@@ -103,9 +103,9 @@ fn fitness(state: &StoreState) -> Fitness {
 ///
 /// let peer = StoreId::new(2, 0);
 /// let mut monitor = Monitor::new(0);
-/// monitor.tick(1, &[peer].into(), Local::default());
+/// monitor.tick(1, &[peer].into(), Local::default(), |_| false);
 /// monitor.on_heartbeat(2, peer, Default::default());
-/// monitor.tick(3, &[peer].into(), Local { waiting_ns: 2_000_000_000, ..Local::default() });
+/// monitor.tick(3, &[peer].into(), Local { waiting_ns: 2_000_000_000, ..Local::default() }, |_| false);
 /// assert_eq!(monitor.state().priority, Priority::Unable);
 /// ```
 #[derive(Debug, Default)]
@@ -154,7 +154,8 @@ impl Monitor {
     }
 
     /// Judges the links and the store's speed. The caller then examines its groups, and sends the heartbeats.
-    pub fn tick(&mut self, now_ns: u64, peers: &BTreeSet<StoreId>, local: Local) {
+    /// `is_dead` tells whether the cluster has given up a node, whose silence then says nothing about this store.
+    pub fn tick(&mut self, now_ns: u64, peers: &BTreeSet<StoreId>, local: Local, is_dead: impl Fn(NodeId) -> bool) {
         self.peers.retain(|store, _| peers.contains(store));
         for &store in peers {
             self.peers.entry(store).or_default().tick(now_ns);
@@ -163,13 +164,14 @@ impl Monitor {
         if by_speed != Priority::Fit || self.speed.slowness.is_some() {
             self.demotion.renew(now_ns);
         }
-        self.is_unlinked = 2 * self.stalled_peers().count() > self.peers.len();
+        let live = Vec::from_iter(self.peers.iter().filter(|(store, _)| !is_dead(store.node)).map(|(_, peer)| peer));
+        self.is_unlinked = 2 * live.iter().filter(|peer| peer.is_stalled()).count() > live.len();
         // A store without leaders has little load, so its fault may show only now and then.
         let has_relapsed = self.state.is_demoted && self.speed.is_delayed;
         // Elections would time out here if each majority needs a slow link.
         let own_ns = Some(self.state.delay_ns.saturating_sub(self.state.sync_ns));
-        let remote = self.peers.values().filter(|it| it.is_stalled() || is_very_slow(it.round_trip_ns, own_ns));
-        let is_remote = 2 * remote.count() > self.peers.len();
+        let remote = live.iter().filter(|it| it.is_stalled() || is_very_slow(it.round_trip_ns, own_ns));
+        let is_remote = 2 * remote.count() > live.len();
         // On a nearly full disk, the next compaction or snapshot would drive the leaders away again.
         self.awaits_space = local.priority == Priority::LowSpace || (self.awaits_space && local.lacks_spare_space);
         if is_remote || self.speed.is_suspect() || has_relapsed || self.awaits_space {
@@ -403,7 +405,7 @@ mod tests {
             monitor.on_heartbeat(now_ns, peer, StoreHeartbeat { state: state.clone(), ..StoreHeartbeat::default() });
             monitor.on_link_data(peer, Link::Append, false);
             monitor.on_link_data(peer, Link::Bulk, false);
-            monitor.tick(now_ns, &[peer].into(), Local { lag_ns: lag_ms * MS, ..Local::default() });
+            monitor.tick(now_ns, &[peer].into(), Local { lag_ns: lag_ms * MS, ..Local::default() }, |_| false);
         }
     }
 
@@ -425,7 +427,7 @@ mod tests {
         let mut monitor = Monitor::new(0);
         let mut is_fit_at = |seconds: u64, priority, lacks_spare_space| {
             let local = Local { priority, lacks_spare_space, ..Local::default() };
-            monitor.tick(seconds * 1_000 * MS, &BTreeSet::new(), local);
+            monitor.tick(seconds * 1_000 * MS, &BTreeSet::new(), local, |_| false);
             monitor.is_fit()
         };
         assert!(is_fit_at(1, Priority::Fit, true));
@@ -444,5 +446,15 @@ mod tests {
         assert_eq!((monitor.state().priority, monitor.state().is_demoted), (Priority::Fit, true));
         run(&mut monitor, 20, 10);
         assert!(monitor.is_fit());
+    }
+
+    #[test]
+    fn silence_of_dead_nodes_is_no_fault_of_this_store() {
+        let peers = [2, 3].map(|node| StoreId::new(node, 0)).into();
+        for is_dead in [false, true] {
+            let mut monitor = Monitor::new(0);
+            (1..20).for_each(|tick| monitor.tick(tick * 120 * MS, &peers, Local::default(), |_| is_dead));
+            assert_eq!(monitor.has_fault(), !is_dead);
+        }
     }
 }

@@ -15,7 +15,7 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat};
-use ringkv_wire::ring::topology::ReplicaRole;
+use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
 use ringkv_wire::store_status::{Cause, Condition};
 use std::collections::BTreeSet;
 
@@ -134,8 +134,9 @@ impl HealthHandler<'_> {
             }
         }
         let local = self.measure_store(now, lag_ns);
+        let is_dead = |node| self.env.map.node(node).is_some_and(|it| it.state == NodeState::Dead);
         // The groups need the store's new priority, and the heartbeats need theirs.
-        self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
+        self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local, is_dead);
         tracing::trace!(store = %self.env.config.id, monitor = ?self.health.monitor);
         let stalled = self.health.monitor.stalled_peers().chain(self.cluster.reporter.unreachable_leader());
         self.net.links.update_health(now, stalled.collect());
@@ -199,7 +200,9 @@ impl HealthHandler<'_> {
     pub(in crate::store) fn commit_time(&self) -> CommitTime {
         let delays = self.shards.iter().map(|state| state.replica.group_view().delays);
         let of_groups = delays.map(|delays| CommitTime::from_ns(delays.round_trip_ns + delays.sync_ns));
-        of_groups.fold(self.health.monitor.commit_time(), Ord::max)
+        // A group that needs a hung disk commits nothing, and must not delay the other shards of this store.
+        let working = of_groups.filter(|&time| time < CommitTime::from_ns(u64::MAX));
+        working.fold(self.health.monitor.commit_time(), Ord::max)
     }
 
     /// Writes a record without effect, so that a disk that hangs or fails is found before a client needs it.
