@@ -17,8 +17,8 @@ use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// The longest time for which a follower holds a read, ns. The client then tries another replica. The time does not grow
-/// on a slow cluster, because the leader can always answer, and a follower cannot tell whether only it is slow.
+/// The longest time for which a follower holds a read, ns. The client then tries another replica. It does not grow on a
+/// slow cluster, because the leader can always answer, and a follower cannot tell whether only it is slow.
 const PROOF_WAIT_NS: u64 = 100_000_000;
 /// Maximum number of held reads per replica. Further reads are rejected as busy.
 const HELD_READS_MAX: usize = 4096;
