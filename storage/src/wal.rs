@@ -246,17 +246,6 @@ pub struct RecoveryReport {
     pub removed: u64,
 }
 
-impl std::fmt::Display for RecoveryReport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let RecoveryReport { segments, batches, entries, rewritten, removed, .. } = self;
-        write!(f, "{batches} batches in {segments} segments, {entries} entries, {rewritten} rewritten")?;
-        if let Some((segment, sector)) = self.truncated_at {
-            write!(f, ", torn tail truncated at segment {segment} sector {sector}")?;
-        }
-        write!(f, ", {removed} obsolete files removed")
-    }
-}
-
 /// The current size of a WAL, and its counters since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
@@ -349,7 +338,7 @@ impl<D: Disk> Wal<D> {
         assert!(options.segment_bytes >= segment::SEGMENT_BYTES_MIN, "segment_bytes must be at least 128 KiB");
         assert!(options.segment_bytes.is_multiple_of(4096));
         let (state, recovered) = recover::recover(&disk, dir, options, flushed).await?;
-        tracing::debug!("opened the WAL in {dir}: {}", recovered.report);
+        tracing::debug!("opened the WAL in {dir}: {:?}", recovered.report);
         let shared = Shared {
             disk,
             dir: dir.to_owned(),

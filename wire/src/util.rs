@@ -2,6 +2,7 @@
 
 pub mod codec;
 pub mod crc;
+mod handlers;
 pub mod hex;
 pub mod packer;
 pub mod prefetch;

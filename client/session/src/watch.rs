@@ -176,14 +176,6 @@ impl Watcher {
         })
     }
 
-    /// Creates a watcher that reports the writes after `cursor`.
-    ///
-    /// # Errors
-    /// [`Error::WatchCursor`] if the cursor is from another watch, and the errors of [`Watcher::new`].
-    pub fn resume(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange, cursor: &Cursor) -> Result<Watcher, Error> {
-        Watcher::new(map, keyspace, range)?.after(cursor)
-    }
-
     /// Makes a watcher that has not polled yet report the writes after `cursor`.
     ///
     /// # Errors

@@ -72,21 +72,6 @@ impl<D: Disk> TableIter<D> {
         TableIter::starting_at(table, 0)
     }
 
-    /// Creates an iterator positioned at the first record of `range` in `direction`.
-    ///
-    /// The iterator stops only at a block boundary, so it can yield keys past the far end of `range`. The caller must
-    /// check that bound.
-    ///
-    /// # Errors
-    /// Fails if the index or a block cannot be read or is corrupt.
-    pub async fn seek(
-        table: Arc<Table<D>>,
-        range: &KeyRange,
-        direction: Direction,
-    ) -> Result<TableIter<D>, StorageError> {
-        TableIter::seek_with_cache(table, range, direction, None).await
-    }
-
     /// Creates a forward iterator positioned before the first record of block `next_block`.
     pub fn starting_at(table: Arc<Table<D>>, next_block: usize) -> TableIter<D> {
         TableIter::from_block(table, next_block)
@@ -116,7 +101,14 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         }
     }
 
-    /// Like [`TableIter::seek`], but reads the first blocks through `cache`.
+    /// Creates an iterator positioned at the first record of `range` in `direction`. It reads the first blocks
+    /// through `cache`.
+    ///
+    /// The iterator stops only at a block boundary, so it can yield keys past the far end of `range`. The caller must
+    /// check that bound.
+    ///
+    /// # Errors
+    /// Fails if the index or a block cannot be read or is corrupt.
     pub(crate) async fn seek_with_cache(
         table: Arc<Table<D>>,
         range: &KeyRange,

@@ -182,32 +182,21 @@ impl GetResult {
 }
 
 impl<D: Disk> Table<D> {
-    /// Opens the table at `path` and verifies its footer and properties.
-    ///
-    /// The index and filter are verified and pinned if they fit in the budget of `context`, and are otherwise verified
-    /// when first read. `cache_id` must be unique among the tables that share a block cache.
-    ///
-    /// # Errors
-    /// - [`StorageError::Corruption`] if the file is missing, does not match `table_ref`, or fails verification. A
-    ///   degraded table is rejected too.
-    /// - [`StorageError::UnsupportedVersion`] or [`StorageError::ObsoleteVersion`] if the table has another format.
-    /// - [`StorageError::Disk`] if a read fails.
-    pub async fn open(
-        disk: D,
-        path: String,
-        table_ref: TableRef,
-        cache_id: u64,
-        context: &TableContext,
-    ) -> Result<Arc<Table<D>>, StorageError> {
-        Table::open_lenient(disk, path, table_ref, cache_id, context).await?.reject_degraded()
-    }
-
     /// Returns the table unchanged, or the underlying error if it is degraded.
     pub(crate) fn reject_degraded(self: Arc<Table<D>>) -> Result<Arc<Table<D>>, StorageError> {
         self.degradation().map_or(Ok(self), Err)
     }
 
-    /// Like [`Table::open`], but accepts a degraded table. See [`TableState::degradation`].
+    /// Opens the table at `path` and verifies its footer and properties. See [`TableState::degradation`] for one that
+    /// opens with damage.
+    ///
+    /// The index and filter are verified and pinned if they fit in the budget of `context`, and are otherwise verified
+    /// when first read. `cache_id` must be unique among the tables that share a block cache.
+    ///
+    /// # Errors
+    /// - [`StorageError::Corruption`] if the file is missing, does not match `table_ref`, or fails verification.
+    /// - [`StorageError::UnsupportedVersion`] or [`StorageError::ObsoleteVersion`] if the table has another format.
+    /// - [`StorageError::Disk`] if a read fails.
     pub async fn open_lenient(
         disk: D,
         path: String,

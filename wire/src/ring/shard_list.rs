@@ -124,30 +124,12 @@ impl FromIterator<ShardInfo> for ShardList {
     }
 }
 
-impl IntoIterator for ShardList {
-    type Item = ShardInfo;
-    type IntoIter = std::vec::IntoIter<ShardInfo>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        Arc::unwrap_or_clone(self.0).shards.into_iter()
-    }
-}
-
 impl<'a> IntoIterator for &'a ShardList {
     type Item = &'a ShardInfo;
     type IntoIter = std::slice::Iter<'a, ShardInfo>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.iter()
-    }
-}
-
-impl<'a> IntoIterator for &'a mut ShardList {
-    type Item = &'a mut ShardInfo;
-    type IntoIter = std::slice::IterMut<'a, ShardInfo>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.iter_mut()
     }
 }
 

@@ -40,58 +40,23 @@ macro_rules! part {
     (stats) => { SessionStats };
 }
 
-/// Maps the name of a caller to its type.
-#[rustfmt::skip]
-macro_rules! caller {
-    (Session) => { Session };
-    ($handler:ident) => { $handler<'_> };
-}
+ringkv_wire::handlers! {
+    Session;
 
-/// Declares each handler, and gives each of its `callers` a method that creates it.
-macro_rules! handlers {
-    ($(#[$doc:meta] $method:ident() -> $handler:ident $parts:tt callers [$($caller:ident),*])*) => {
-        /// The position of each handler in the table.
-        enum Rank { $($handler,)* Session }
-        $(
-            handlers!(@struct #[$doc] $handler $parts);
-            $(
-                handlers!(@method $caller $method $handler $parts);
-                const _: () = assert!(Rank::$caller as u8 > Rank::$handler as u8, "a caller must follow its callee");
-            )*
-        )*
-    };
-    (@struct #[$doc:meta] $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
-        #[$doc]
-        pub(super) struct $handler<'a> {
-            $(pub(super) $read: &'a part!($read),)*
-            $(pub(super) $changed: &'a mut part!($changed),)*
-        }
-    };
-    (@method $caller:ident $method:ident $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
-        impl caller!($caller) {
-            #[inline]
-            pub(super) fn $method(&mut self) -> $handler<'_> {
-                $handler { $($read: &self.$read,)* $($changed: &mut self.$changed,)* }
-            }
-        }
-    };
-}
-
-handlers! {
     /// Opens connections, and adds further ones to a saturated store.
     pool() -> PoolHandler {
         reads config;
         changes calls, map, conns, stats;
     } callers [
         TargetHandler, ReplyHandler, QueryHandler, EventualBatchHandler, EventualReplyHandler, StatusHandler,
-        RefreshHandler, Session
+        RefreshHandler
     ]
 
     /// Queues new and retried keys at their shards.
     routes() -> RouteHandler {
         reads;
         changes calls, map, shards, queries;
-    } callers [RetryHandler, IdentityHandler, AdmissionHandler, SubmitHandler, MapHandler, Session]
+    } callers [RetryHandler, IdentityHandler, AdmissionHandler, SubmitHandler, MapHandler]
 
     /// Chooses the replica and the connection for a shard's next request.
     targets() -> TargetHandler {
@@ -103,7 +68,7 @@ handlers! {
     batches() -> BatchHandler {
         reads config;
         changes calls, map, conns, requests, shards, retry_budget, rng, stats;
-    } callers [Session]
+    } callers []
 
     /// Requeues rejected and lost keys, and sets the target and the backoff of their shard.
     retries() -> RetryHandler {
@@ -121,19 +86,19 @@ handlers! {
     replies() -> ReplyHandler {
         reads;
         changes config, calls, map, conns, requests, shards, queries, retry_budget, rng, stats;
-    } callers [Session]
+    } callers []
 
     /// Sends queries and transactions, and retries the lost ones.
     queries() -> QueryHandler {
         reads config;
         changes calls, map, conns, requests, shards, queries, retry_budget, rng, stats;
-    } callers [FailureHandler, Session]
+    } callers [FailureHandler]
 
     /// Completes, fails or retries the queries and transactions that have a reply.
     query_replies() -> QueryReplyHandler {
         reads;
         changes config, calls, map, conns, requests, shards, queries, retry_budget, rng, stats;
-    } callers [Session]
+    } callers []
 
     /// Checks eventual operations against the map, and queues them.
     eventual_routes() -> EventualRouteHandler {
@@ -145,47 +110,47 @@ handlers! {
     eventual_batches() -> EventualBatchHandler {
         reads config, shards;
         changes calls, map, conns, requests, eventual, rng, stats;
-    } callers [Session]
+    } callers []
 
     /// Completes, fails or retries the operations of eventual requests.
     eventual_replies() -> EventualReplyHandler {
         reads config, shards;
         changes calls, map, conns, requests, eventual, retry_budget, rng, stats;
-    } callers [FailureHandler, Session]
+    } callers [FailureHandler]
 
     /// Sends and completes status calls.
     status() -> StatusHandler {
         reads config;
         changes calls, map, conns, requests, status_calls, stats;
-    } callers [Session]
+    } callers []
 
     /// Lets large writes enter the queues of their shards.
     admission() -> AdmissionHandler {
         reads config;
         changes calls, map, shards, queries, eventual, large_writes;
-    } callers [SubmitHandler, Session]
+    } callers [SubmitHandler]
 
     /// Opens new calls, and checks the memory limit.
     submissions() -> SubmitHandler {
         reads config, member;
         changes calls, map, shards, queries, eventual, large_writes;
-    } callers [Session]
+    } callers []
 
     /// Closes failed connections, and returns each lost request to its sender.
     failures() -> FailureHandler {
         reads config;
         changes calls, map, conns, requests, shards, queries, eventual, status_calls, retry_budget, rng, stats;
-    } callers [MapHandler, Session]
+    } callers [MapHandler]
 
     /// Dials seeds, and requests the cluster map.
     refresh() -> RefreshHandler {
         reads config;
         changes calls, map, conns, requests, rng, stats;
-    } callers [MapHandler, Session]
+    } callers [MapHandler]
 
     /// Checks and installs a new map, which may close connections and reroute all that waits.
     maps() -> MapHandler {
         reads config, member;
         changes calls, map, conns, requests, shards, queries, eventual, status_calls, retry_budget, rng, stats;
-    } callers [Session]
+    } callers []
 }

@@ -72,7 +72,7 @@ fn edited_truncated_and_foreign_cursors_are_refused() {
         (map(), KeyspaceId(2), KeyRange::key("k"), "another keyspace"),
         (map(), KEYSPACE, KeyRange::prefix("k"), "another key range"),
     ] {
-        let error = Watcher::resume(&map, keyspace, range, &cursor).unwrap_err();
+        let error = Watcher::new(&map, keyspace, range).and_then(|it| it.after(&cursor)).unwrap_err();
         assert!(matches!(error, Error::WatchCursor(reason) if reason.contains(word)), "{error}");
     }
     assert_eq!(Watcher::new(&map(), KEYSPACE, KeyRange::new("b", "a")).unwrap_err(), Error::InvertedRange);
@@ -95,7 +95,7 @@ fn cursor_is_exact_after_each_event_even_if_replies_are_cut_differently() {
     answer(&mut watcher, changes(2, 8, false, &[1, 2, 3]));
     (0..2).for_each(|_| drop(watcher.next_event(Now::default())));
     let cursor = watcher.cursor().to_string().parse().unwrap();
-    let mut watcher = Watcher::resume(&map(), KEYSPACE, KeyRange::key("k"), &cursor).unwrap();
+    let mut watcher = Watcher::new(&map(), KEYSPACE, KeyRange::key("k")).and_then(|it| it.after(&cursor)).unwrap();
     assert_eq!(answer(&mut watcher, changes(2, 6, false, &[1])), (2, 5));
     assert_eq!(answer(&mut watcher, changes(2, 9, false, &[2, 3, 4])), (2, 6));
     assert_eq!(versions_at(&mut watcher, 0), Some(Ok(vec![3, 4])));

@@ -54,7 +54,7 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
     let request = w.take_request(Kind::Map).expect("a map request was sent");
     assert_eq!(node::decode_map_request(request.body.clone()), Ok(1));
     w.map.epoch = 2;
-    for shard in &mut w.map.shards {
+    for shard in w.map.shards.iter_mut() {
         shard.generation.0 = 5;
         shard.replicas.reverse();
     }

@@ -51,39 +51,9 @@ macro_rules! part {
     (events) => { Vec<Event> };
 }
 
-/// Declares each handler, and gives [`Store`] and each of the handler's `callers` a method that creates it.
-macro_rules! handlers {
-    ($(#[$doc:meta] $method:ident() -> $handler:ident $parts:tt callers [$($caller:ident),*])*) => {
-        /// The position of each handler in the table.
-        #[expect(clippy::enum_variant_names, dead_code, reason = "the variants are the names of all handlers")]
-        enum Rank { $($handler),* }
-        $(
-            handlers!(@struct #[$doc] $handler $parts);
-            handlers!(@method Store, $method $handler $parts);
-            $(
-                handlers!(@method $caller<'_>, $method $handler $parts);
-                const _: () = assert!(Rank::$caller as u8 > Rank::$handler as u8, "a caller must follow its callee");
-            )*
-        )*
-    };
-    (@struct #[$doc:meta] $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
-        #[$doc]
-        pub(super) struct $handler<'a> {
-            $(pub(super) $read: &'a part!($read),)*
-            $(pub(super) $changed: &'a mut part!($changed),)*
-        }
-    };
-    (@method $caller:ty, $method:ident $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
-        impl $caller {
-            #[inline]
-            pub(super) fn $method(&mut self) -> $handler<'_> {
-                $handler { $($read: &self.$read,)* $($changed: &mut self.$changed,)* }
-            }
-        }
-    };
-}
+ringkv_wire::handlers! {
+    Store;
 
-handlers! {
     /// Encodes replies and rejections.
     replies() -> ReplyHandler {
         reads env, shards;

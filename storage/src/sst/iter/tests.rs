@@ -63,7 +63,9 @@ pub fn table_from_builder(disk: &FaultDisk, entries: &Entries, builder: TableBui
         }
         let (table_ref, temp_file) = writer.finish().await?.wait_synced().await?;
         temp_file.keep();
-        Table::open(disk, "t".into(), table_ref, 1, &TableContext { obsolete, ..TableContext::default() }).await
+        Table::open_lenient(disk, "t".into(), table_ref, 1, &TableContext { obsolete, ..TableContext::default() })
+            .await?
+            .reject_degraded()
     })
     .expect("no disk faults are injected")
 }
@@ -91,7 +93,7 @@ proptest! {
                 (Some(bound), true) => (KeyRange { start: Vec::new(), end: Some(encode(bound)) }, Direction::Reverse),
                 (None, reverse) => (KeyRange::all(), if reverse { Direction::Reverse } else { Direction::Forward }),
             };
-            let mut iter = block_on(TableIter::seek(table.clone(), &range, direction)).unwrap();
+            let mut iter = block_on(TableIter::<_>::seek_with_cache(table.clone(), &range, direction, None)).unwrap();
             let mut got = Vec::new();
             while let Some(current) = iter.current() {
                 prop_assert!(iter.value().as_deref() == current.record.value);

@@ -81,14 +81,8 @@ impl<D: Disk> SegmentReader<D> {
                 Decoded::Batch(batch) => Ok(Some(batch)),
                 Decoded::Absent | Decoded::NeedMore => Ok(None),
                 Decoded::UnsupportedVersion(got) => {
-                    let path = self.path.clone();
-                    let got = u32::from(got);
-                    let known = u32::from(VERSION);
-                    Err(if got < known {
-                        StorageError::ObsoleteVersion { path, got, known }
-                    } else {
-                        StorageError::UnsupportedVersion { path, got, known }
-                    })
+                    assert_ne!(got, VERSION, "the check must fail");
+                    crate::error::check_version(&self.path, got, VERSION..=VERSION).map(|()| None)
                 }
                 Decoded::ChecksumMismatch { expected, got } => {
                     Err(self.corruption(offset, format!("chain checksum {expected:#010x}"), format!("{got:#010x}")))

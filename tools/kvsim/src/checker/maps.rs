@@ -157,7 +157,7 @@ mod tests {
             next.epoch += 1;
             next.version += 1;
             next.nodes.iter_mut().filter(|node| node.id == outdated).for_each(|node| node.state = state);
-            for shard in &mut next.shards {
+            for shard in next.shards.iter_mut() {
                 shard.replicas.retain(|replica| has_replicas || replica.store.node != outdated);
             }
             history.record(StoreId::default(), &next).is_some_and(|text| text.contains("does not support"))

@@ -177,7 +177,12 @@ impl Subscription<'_> {
             checker.count("watches_resumed");
             ledger.polls = Default::default();
             let cursor = cursor.to_string().parse().map_err(failed)?;
-            return Ok((Watcher::resume(&checker.newest_map(), KEYSPACE, range, &cursor).map_err(failed)?, ledger));
+            return Ok((
+                Watcher::new(&checker.newest_map(), KEYSPACE, range)
+                    .and_then(|it| it.after(&cursor))
+                    .map_err(failed)?,
+                ledger,
+            ));
         }
         loop {
             let newest = checker.newest_map();

@@ -107,7 +107,7 @@ fn index_corrupted_before_first_read_is_rebuilt() {
     let table_ref = crate::sst::reader::TableRef { id: footer.id, number: 1, bytes: bytes.len() as u64 };
     let context =
         crate::sst::context::TableContext { budget: crate::sst::context::MemoryBudget::new(0), ..Default::default() };
-    let table = block_on(Table::open(disk, "t".into(), table_ref, 1, &context)).expect("open skips the index");
+    let table = block_on(Table::open_lenient(disk, "t".into(), table_ref, 1, &context)).expect("open skips the index");
     let got = block_on(table.find_paged(&BlockCache::new(0), (KeyspaceId(1), b"000500")));
     assert_eq!(got.expect("found").number, 50);
     assert!(table.is_degraded() && !table.is_corrupt());

@@ -153,8 +153,6 @@ pub struct Replica {
     pub term: Option<u64>,
     /// Entries that the leader has committed and this replica has not applied.
     pub lag: Option<u64>,
-    /// An eventual replica has every write that another owner had this long ago.
-    pub agreed_ms: Option<u64>,
     #[serde(rename = "move")]
     pub part_in_move: Option<&'static str>,
 }

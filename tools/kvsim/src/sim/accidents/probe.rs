@@ -75,7 +75,7 @@ impl Probe {
         let map = self.cluster.map();
         let range = KeyRange::key(self.key.clone());
         let mut watcher = match &*self.cursor.borrow() {
-            Some(cursor) => Watcher::resume(&map, self.keyspace, range, cursor)?,
+            Some(cursor) => Watcher::new(&map, self.keyspace, range).and_then(|it| it.after(cursor))?,
             None => Watcher::new(&map, self.keyspace, range)?,
         };
         let deadline_ns = self.cluster.exec.now_ns() + timeout_ms * MS;

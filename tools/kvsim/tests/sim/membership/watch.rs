@@ -57,7 +57,7 @@ pub fn start(harness: &Harness) -> Cursor {
 fn resume(harness: &Harness, cursor: &Cursor) -> impl Future<Output = Result<Batch, Error>> + use<> {
     let client = harness.caller.client.clone();
     let map = harness.cluster.map();
-    let watcher = Watcher::resume(&map, KEYSPACE, KeyRange::key(KEY), cursor);
+    let watcher = Watcher::new(&map, KEYSPACE, KeyRange::key(KEY)).and_then(|it| it.after(cursor));
     async move { next_batch(&client, &mut watcher?).await }
 }
 
@@ -186,7 +186,8 @@ fn watch_and_its_cursor_continue_across_two_splits() {
         harness.serving_shards().into_iter().for_each(|shard| harness.split(shard));
         harness.write_all();
     }
-    let resumed = Watcher::resume(&harness.cluster.map(), KEYSPACE, KeyRange::all(), &cursor).unwrap();
+    let resumed =
+        Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::all()).and_then(|it| it.after(&cursor)).unwrap();
     for watcher in [watcher, resumed] {
         let mut events = [first.clone(), take(watcher, WRITES - first.len()).1].concat();
         events.sort_by(|a, b| a.0.cmp(&b.0));

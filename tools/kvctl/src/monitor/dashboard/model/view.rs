@@ -194,7 +194,6 @@ fn replica(health: &ReplicaHealth, status: Option<&ShardStatus>) -> Replica {
         role,
         term: status.map(|status| status.term),
         lag: health.lag_entries,
-        agreed_ms: health.eventual.as_ref().and_then(|status| status.agreed_ms),
         part_in_move: move_label(health.role),
     }
 }

@@ -140,7 +140,7 @@ struct ReusesReplicaIds(Rc<RefCell<BTreeMap<ShardId, ReplicaId>>>);
 impl Flaw for ReusesReplicaIds {
     fn on_meta_send(&self, to: StoreId, message: &mut MetaMessage) {
         let (MetaMessage::Map(map), NodeId(4)) = (message, to.node) else { return };
-        for shard in &mut Arc::make_mut(map).shards {
+        for shard in Arc::make_mut(map).shards.iter_mut() {
             for replica in shard.replicas.iter_mut().filter(|replica| replica.store == to) {
                 replica.id = *self.0.borrow_mut().entry(shard.id).or_insert(replica.id);
             }
