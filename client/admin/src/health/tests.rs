@@ -176,7 +176,8 @@ fn a_store_that_reaches_no_peer_is_named_although_its_shard_has_no_leader() {
     let mut scene = one_shard();
     scene.replica(0).role = Role::Follower;
     scene.store(2).unlinked_peers = scene.ids(&[0, 1]);
-    assert_eq!(Vec::from_iter(scene.health().problems[&Cause::Disconnected].stores.clone()), scene.ids(&[2]));
+    let health = scene.expect(Unavailable, Verdict::Failing, &[Cause::Disconnected, Cause::NoLeader]);
+    assert_eq!(health.problems[&Cause::Disconnected].stores, [scene.id(2)].into());
 }
 
 #[test]
