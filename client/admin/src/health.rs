@@ -19,7 +19,7 @@ mod stores;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::eventual::status::ReplicaStatus;
-use ringkv_wire::ring::topology::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::store_status::{FollowerStatus, Role, ShardStatus};
 use serde::Serialize;
 
@@ -293,9 +293,7 @@ fn assess_shard(inputs: &Inputs<'_>, shard: &ShardInfo, problems: &mut BTreeMap<
         let votes = config.is_some_and(|config| replica.is_voter(config) || replica.is_outgoing(config));
         let link_problem = || match leader {
             Some(leader) => leader.replication_problem(replica),
-            None if eventual::is_cut_off(inputs, shard.id, replica.id) => Some(Cause::Disconnected),
-            // A store with an old map does not know which peers it lacks.
-            None => (inputs.map.node(replica.id.node)?.state == NodeState::Dead).then_some(Cause::Disconnected),
+            None => eventual::is_cut_off(inputs, shard.id, replica.id).then_some(Cause::Disconnected),
         };
         let cause = match votes || replica.role == ReplicaRole::Staying {
             true => replica.own_problem().or_else(link_problem),

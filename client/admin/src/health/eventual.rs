@@ -106,12 +106,14 @@ fn assess_replica(inputs: &Inputs<'_>, shard: ShardId, info: &ReplicaInfo) -> Re
     ReplicaHealth { store, role, votes: false, lag_entries: None, eventual: status.cloned(), problem }
 }
 
-/// Returns whether other owners of `shard` are running, and `store` has a connection to none of them.
+/// Returns whether `store` answers, but counts as dead or has a connection to no other running replica of `shard`.
 pub(super) fn is_cut_off(inputs: &Inputs<'_>, shard: ShardId, store: StoreId) -> bool {
     let Some(Ok(status)) = inputs.replies.get(&store) else { return false };
     let owners = inputs.map.shard(shard).into_iter().flat_map(ShardInfo::previous).map(|owner| owner.store);
     let mut running = owners.filter(|&other| other != store && inputs.outage(other).is_none()).peekable();
-    running.peek().is_some() && running.all(|other| status.unlinked_peers.contains(&other))
+    // A store with an old map does not know which peers it lacks.
+    let is_dead = inputs.map.node(store.node).is_some_and(|node| node.state == topology::NodeState::Dead);
+    is_dead || (running.peek().is_some() && running.all(|other| status.unlinked_peers.contains(&other)))
 }
 
 impl ReplicaHealth {

@@ -64,3 +64,10 @@ fn an_owner_without_connections_to_the_others_is_disconnected() {
     scene.store(0).unlinked_peers = scene.ids(&[1, 2]);
     scene.expect(UnderReplicated, Degraded, &[Cause::Disconnected]);
 }
+
+#[test]
+fn a_dead_owner_that_answers_is_disconnected() {
+    let mut scene = Scene::eventual(3);
+    scene.map.nodes[0].state = topology::NodeState::Dead;
+    scene.expect(UnderReplicated, Degraded, &[Cause::Disconnected]);
+}
