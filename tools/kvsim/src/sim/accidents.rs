@@ -332,7 +332,15 @@ impl Scene {
         self.pause(0, 4_000).await;
         cluster.start(pair[0]);
         let health = self.remove_kept_files().await?;
-        let lost = self.ledger.lost_in(cluster).await?;
+        let mut lost = self.ledger.lost_in(cluster).await?;
+        // W = 1 does not survive the loss of its disk while the other owner is down.
+        let is_only_on_old_disk = |write: &Write| {
+            let map = cluster.map();
+            let mut owners = map.shard(write.shard).into_iter().flat_map(|shard| shard.stores());
+            let has_no_witness = owners.all(|it| cluster.index_of(it.node).is_some_and(|n| pair.contains(&n)));
+            write.has_one_copy && write.round == first_round && has_no_witness
+        };
+        lost.retain(|write| !is_only_on_old_disk(write));
         let is_reported = |shard| health.problems.values().any(|problem| problem.shards.contains(&shard));
         // A Raft shard keeps one of the two histories, and eventual replicas can merge both.
         let is_unavoidable = |write: &Write| {

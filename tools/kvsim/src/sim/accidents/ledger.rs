@@ -28,6 +28,8 @@ pub struct Write {
     pub round: usize,
     /// The key's shard.
     pub shard: ShardId,
+    /// Whether an eventual write with W = 1 was acknowledged with one copy.
+    pub has_one_copy: bool,
     keyspace: KeyspaceId,
     key: Bytes,
 }
@@ -86,14 +88,18 @@ impl Ledger {
             lww.map(|it| it.id).into_iter().chain([KEYSPACE]).flat_map(|id| (0..ROUND_KEYS).map(move |n| (id, n)));
         let put = async |(keyspace, n)| {
             let key = Bytes::from(format!("accident-{round}-{n}"));
-            let write = Write { round, shard: map.shard_of(keyspace, &key)?.id, keyspace, key: key.clone() };
+            let shard = map.shard_of(keyspace, &key)?.id;
+            let write = Write { round, shard, has_one_copy: false, keyspace, key: key.clone() };
             let command = match keyspace {
                 KEYSPACE => Command::Put { keyspace, key: key.clone(), value: key },
                 _ => write.eventual(EventualOp::Update(Update::Assign(Some(key)))),
             };
             match self.client.call(command, timeout_ms, None).await {
                 Completion::Eventual(Ok(reply)) if reply.copies < reply.quorum => {}
-                Completion::Write(Ok(_)) | Completion::Eventual(Ok(_)) => self.acknowledged.borrow_mut().push(write),
+                Completion::Eventual(Ok(reply)) => {
+                    self.acknowledged.borrow_mut().push(Write { has_one_copy: reply.copies == 1, ..write })
+                }
+                Completion::Write(Ok(_)) => self.acknowledged.borrow_mut().push(write),
                 failed => return Some(format!("{write:?} fails: {failed:?}")),
             }
             None
