@@ -215,7 +215,7 @@ impl Monitor {
         let elapsed_ns = now_ns.saturating_sub(self.ticked_ns);
         let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
         let peers_machine_ns = median(self.peers.values().filter_map(|peer| peer.heartbeat()?.machine_ns));
-        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, peers_machine_ns);
+        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers, peers_machine_ns, self.state.is_demoted);
         if is_stalled {
             Priority::Unable
         } else if is_slow {

@@ -149,8 +149,8 @@ impl Peer {
     pub fn probe(&self, ticks: u32) -> Option<Probe> {
         // A narrow link shows only under load, which a demoted store lacks.
         let is_load_due = ticks % LOAD_PROBE_TICKS < 2 && self.state().is_some_and(|state| state.is_demoted);
-        // The interval doubles, because a peer that lacks the newest map never echoes.
-        let is_control_stuck = self.unechoed_ticks >= RECONNECT_TICKS && self.unechoed_ticks.is_power_of_two();
+        // Further attempts are rarer, because a peer that lacks the newest map never echoes.
+        let is_control_stuck = self.unechoed_ticks % (2 * RECONNECT_TICKS) == RECONNECT_TICKS;
         match self.stalled_ticks {
             _ if is_control_stuck => Some(Probe::ReconnectControl),
             0 if is_load_due || ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),

@@ -46,7 +46,8 @@ const SUSPECT_NS: u64 = 3_000 * MS;
 const DISTANT_NS: u64 = 1_600 * MS;
 /// A slow store leads as well as others once its delay has been like theirs for this long.
 const RECOVERED_NS: u64 = 1_000 * MS;
-/// For this long, a slow store is held to half of the limit. Without its leaders, it measures less of the same fault.
+/// For this long, a slow store is held to half of the limit until its demotion ends. Without its leaders, it measures
+/// less of the same fault.
 const STRICT_NS: u64 = 600_000 * MS;
 /// A write waits for its leader's event loop when it arrives, when it is durable, and when a follower replies.
 const ITERATIONS_PER_WRITE: u64 = 3;
@@ -171,13 +172,15 @@ impl Speed {
         sample: &Sample,
         peers: &[&StoreState],
         peers_machine_ns: Option<u64>,
+        is_demoted: bool,
     ) -> bool {
         let delay_ns = sample.disk_ns() + sample.cpu_ns + sample.network_ns;
         debug_assert!(delay_ns <= sample.reported_delay_ns(), "a store must not be slow among peers that equal it");
         let peers_delay_ns = median(peers.iter().map(|peer| peer.delay_ns));
         // One long pause of the process must not fill the counter.
         let elapsed_ns = elapsed_ns.min(SUSPECT_NS / 2);
-        self.slow_for_ns = if self.slowness.is_some() { self.slow_for_ns + elapsed_ns } else { 0 };
+        let is_held_to_half = self.slowness.is_some() || (is_demoted && self.slow_for_ns > 0);
+        self.slow_for_ns = if is_held_to_half { self.slow_for_ns + elapsed_ns } else { 0 };
         let weight = if (1..STRICT_NS).contains(&self.slow_for_ns) { 2 } else { 1 };
         // Slow disks of the peers must not hide a slow network. Behind one, some heartbeats are seconds old, so a
         // single peer with a fast link is proof enough.

@@ -4,7 +4,7 @@ use super::fitness::inject_for_everyone;
 use super::{failed_puts, inject, leaders, problems, setup, start};
 use crate::harness::{Harness, MS, SHARD, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
-use kvsim::world::net::PacketFilter;
+use kvsim::world::net::{LinkQuality, PacketFilter};
 use ringkv_session::{Command, Completion, ReadLevel};
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::ShardId;
@@ -62,6 +62,17 @@ fn leaders_return_to_an_idle_node_only_once_its_link_is_no_longer_narrow() {
     assert!((0..10).any(|_| failed_puts(&harness, 3_000, 5_000) == 0 && leaders(&harness, 0) == 0));
     assert!(!harness.poll(70_000, || leaders(&harness, 0) > 0));
     assert!(harness.poll(100_000, || leaders(&harness, 0) > 0));
+}
+
+#[test]
+fn leaders_do_not_return_to_a_narrow_link_between_regions() {
+    let harness = start(setup());
+    let distant = LinkQuality { delay_ns: (24 * MS, 26 * MS), ..harness.cluster.plan.lan };
+    harness.cluster.net.set_default_quality(distant);
+    harness.sleep(10_000);
+    inject(&harness, 0, LastingFault::NarrowLink(350), FAULT_MS);
+    assert!((0..10).any(|_| failed_puts(&harness, 3_000, 5_000) == 0 && leaders(&harness, 0) == 0));
+    assert!(!harness.poll(70_000, || leaders(&harness, 0) > 0));
 }
 
 #[test]
