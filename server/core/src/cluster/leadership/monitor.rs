@@ -164,14 +164,19 @@ impl Monitor {
         if by_speed != Priority::Fit || self.speed.slowness.is_some() {
             self.demotion.renew(now_ns);
         }
-        let live = Vec::from_iter(self.peers.iter().filter(|(store, _)| !is_dead(store.node)).map(|(_, peer)| peer));
-        self.is_unlinked = 2 * live.iter().filter(|peer| peer.is_stalled()).count() > live.len();
+        // The stores of one node share their faults, so each node counts once.
+        let count_nodes = |is_counted: &dyn Fn(&Peer) -> bool| {
+            let counted = self.peers.iter().filter(|(store, peer)| !is_dead(store.node) && is_counted(peer));
+            BTreeSet::from_iter(counted.map(|(store, _)| store.node)).len()
+        };
+        let live_nodes = count_nodes(&|_| true);
+        self.is_unlinked = 2 * count_nodes(&Peer::is_stalled) > live_nodes;
         // A store without leaders has little load, so its fault may show only now and then.
         let has_relapsed = self.state.is_demoted && self.speed.is_delayed;
         // Elections would time out here if each majority needs a slow link.
         let own_ns = Some(self.state.delay_ns.saturating_sub(self.state.sync_ns));
-        let remote = live.iter().filter(|it| it.is_stalled() || is_very_slow(it.round_trip_ns, own_ns));
-        let is_remote = 2 * remote.count() > live.len();
+        let remote_nodes = count_nodes(&|peer| peer.is_stalled() || is_very_slow(peer.round_trip_ns, own_ns));
+        let is_remote = 2 * remote_nodes > live_nodes;
         // On a nearly full disk, the next compaction or snapshot would drive the leaders away again.
         self.awaits_space = local.priority == Priority::LowSpace || (self.awaits_space && local.lacks_spare_space);
         if is_remote || self.speed.is_suspect() || has_relapsed || self.awaits_space {
@@ -456,5 +461,19 @@ mod tests {
             (1..20).for_each(|tick| monitor.tick(tick * 120 * MS, &peers, Local::default(), |_| is_dead));
             assert_eq!(monitor.has_fault(), !is_dead);
         }
+    }
+
+    #[test]
+    fn two_silent_stores_of_one_node_are_no_fault_of_this_store() {
+        let heard = StoreId::new(3, 0);
+        let peers = [StoreId::new(2, 0), StoreId::new(2, 1), heard].into();
+        let mut monitor = Monitor::new(0);
+        for tick in 1..20 {
+            for link in [Link::Control, Link::Append, Link::Bulk] {
+                monitor.on_link_data(heard, link, true);
+            }
+            monitor.tick(tick * 120 * MS, &peers, Local::default(), |_| false);
+        }
+        assert_eq!((monitor.stalled_peers().count(), monitor.has_fault()), (2, false));
     }
 }
