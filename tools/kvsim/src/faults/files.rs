@@ -75,7 +75,8 @@ impl Fault {
             return;
         }
         let path = self.rng.pick(&paths);
-        let content = disk.peek(path).expect("the file is listed");
+        // A power loss can bring back the name of a deleted file without its content.
+        let content = disk.peek(path).unwrap_or_default();
         let older = older_disk.peek(path);
         // Most of a preallocated file is unused, so half of the cuts aim at its recent writes.
         let changed_at = first_change(&content, older.as_deref().unwrap_or_default()).filter(|_| self.rng.ratio(1, 2));
