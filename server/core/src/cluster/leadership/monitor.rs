@@ -360,9 +360,10 @@ impl Monitor {
         self.has_lasted(self.impaired_since_ns, after_ms)
     }
 
-    /// Returns the peers whose links have been stalled for `after_ms`, and for at least 10 s.
+    /// Returns the peers whose links have been stalled or saturated for `after_ms`, and for at least 10 s.
     pub fn lost_peers(&self, after_ms: u64) -> Vec<StoreId> {
-        self.stalled_peers().filter(|store| self.has_lasted(self.peers[store].stalled_since_ns, after_ms)).collect()
+        let lost = self.peers.iter().filter(|(_, peer)| self.has_lasted(peer.stalled_since_ns, after_ms));
+        lost.map(|(&store, _)| store).collect()
     }
 
     fn has_lasted(&self, since_ns: Option<u64>, after_ms: u64) -> bool {

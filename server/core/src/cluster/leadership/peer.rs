@@ -11,7 +11,7 @@
 //! With a wrong MTU, a new connection seems to work again. A stall therefore ends only after a fully padded probe has
 //! passed. The control and append links are never padded: if all paths have that fault, they keep small calls alive.
 
-use super::{MS, SAMPLE_NS_MAX};
+use super::{MS, Priority, SAMPLE_NS_MAX};
 use ringkv_wire::hello::Link;
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat, StoreState};
 
@@ -68,7 +68,7 @@ pub(super) struct Peer {
     unechoed_ticks: u32,
     /// The ticks for which the peer has reported a stalled link.
     stalled_ticks: u32,
-    /// The time since which a link has been stalled, in either direction.
+    /// The time since which a link has been stalled or saturated, in either direction.
     pub stalled_since_ns: Option<u64>,
 }
 
@@ -122,7 +122,10 @@ impl Peer {
         self.is_unproven |= self.has_silent_link();
         let reports_stall = self.heartbeat().is_some_and(|heartbeat| heartbeat.is_link_stalled);
         self.stalled_ticks = if reports_stall { self.stalled_ticks.saturating_add(1) } else { 0 };
-        self.stalled_since_ns = self.is_stalled().then(|| self.stalled_since_ns.unwrap_or(now_ns));
+        // A saturated link stalls only now and then, but no transfer over it ends.
+        let is_saturated = self.round_trip_ns > u64::from(SILENT_TICKS) * TICK_NS
+            && self.state().is_some_and(|state| state.priority == Priority::Slow);
+        self.stalled_since_ns = (self.is_stalled() || is_saturated).then(|| self.stalled_since_ns.unwrap_or(now_ns));
         self.late_ns = (self.late_ns / 16 * 15).max(self.present_late_ns());
     }
 

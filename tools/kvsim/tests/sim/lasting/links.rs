@@ -393,3 +393,18 @@ fn repair_takes_no_tables_from_a_hung_disk() {
     assert!(harness.find_corruption(corrupt).is_some());
     assert!(harness.poll(8_000, || harness.find_corruption(corrupt).is_none()));
 }
+
+#[test]
+fn eventual_repair_does_not_wait_for_an_owner_behind_a_saturated_link() {
+    let harness = Setup { nodes: 5, shards: 8, replace_after_ms: 12_000, ..Setup::eventual() }.start();
+    let [dead, narrow, _] = harness.owners();
+    start_writers(&harness);
+    inject(&harness, harness.machine(narrow), LastingFault::NarrowLink(300), FAULT_MS);
+    inject(&harness, harness.machine(dead), LastingFault::Down, FAULT_MS);
+    let is_repaired = || {
+        let map = harness.cluster.map();
+        let mut eventual = map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_some());
+        !harness.is_owner(dead) && eventual.all(|shard| shard.state == ringkv_wire::ring::topology::ShardState::Settled)
+    };
+    assert!(harness.poll(40_000, is_repaired), "{}", problems(&harness));
+}
