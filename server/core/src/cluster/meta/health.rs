@@ -1,6 +1,6 @@
 //! The stores' latest reports, and the health of the nodes that follows from them.
 
-use super::replicas::shards_of;
+use super::replicas::{has_failed, has_majority, shards_of};
 use super::roll_call::RollCall;
 use super::room::Room;
 use super::splits::sizes::ShardSizes;
@@ -478,6 +478,17 @@ impl Reports {
         // No replica must move to a node that has missed a roll call. It either reports or is silent within seconds.
         let is_late = |store: StoreId| self.roll_call.is_missing(store) && self.is_serving(store, now, 0);
         health.is_complete &= !self.stores.keys().copied().any(is_late);
+        // A store that keeps failing still votes. It stays until the shards that need its vote are repaired.
+        for (&store, _) in self.stores.iter().filter(|(_, it)| it.report.is_unreliable && !it.report.is_unfit) {
+            let works = |replica: &ReplicaInfo| !has_failed(map, &health, replica);
+            let needs_vote = |shard: &ShardInfo| {
+                !has_majority(shard.previous(), works)
+                    && has_majority(shard.previous(), |it| it.store == store || works(it))
+            };
+            if map.shards_on(store).any(needs_vote) {
+                health.failed.remove(&store);
+            }
+        }
         health
     }
 

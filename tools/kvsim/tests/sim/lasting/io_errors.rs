@@ -3,7 +3,7 @@
 use super::wait_for_status;
 use crate::harness::{Harness, KEYS, Setup};
 use ringkv_storage::disk::fault::{Fault, Injection};
-use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::admin::{Command, SettingsChange};
 
 pub fn start(setup: Setup) -> Harness {
     let harness = setup.start();
@@ -84,5 +84,28 @@ fn store_that_keeps_failing_is_evacuated() {
         assert_eq!((harness.counter("failed"), harness.has_failed(0)), (failures, false));
     }
     harness.wait_until("the store is empty", || harness.shards_on(node).is_empty());
+    harness.verify();
+}
+
+/// Bug: the store counted as failed although it voted, so the shard seemed to lack the majority for a move.
+#[test]
+fn shard_is_repaired_although_its_majority_needs_a_store_that_keeps_failing() {
+    let harness = start(Setup { nodes: 5, ..Setup::default() });
+    let pause =
+        |paused| harness.admin(Command::Configure(SettingsChange { paused: Some(paused), ..Default::default() }));
+    let owners = Vec::from_iter(harness.cluster.map().shards[1].stores().map(|store| store.node));
+    let [failing, wiped] = [0, 1].map(|at| harness.machine(owners[at]));
+    pause(true);
+    for _ in 0..3 {
+        harness.disk(failing).inject(Injection { path: "/log/".into(), skip: 0, fault: Fault::TornWrite });
+        harness.write_all();
+        harness.sleep(10_000);
+    }
+    harness.cluster.wipe(wiped);
+    harness.cluster.start(wiped);
+    wait_for_status(&harness, "unreliable");
+    harness.sleep(5_000);
+    pause(false);
+    harness.wait_until("both replicas have moved", || owners[..2].iter().all(|&it| harness.shards_on(it).is_empty()));
     harness.verify();
 }
