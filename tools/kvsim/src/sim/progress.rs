@@ -128,6 +128,11 @@ impl Simulation {
                 cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
             }
         });
+        // A store reports repeated storage errors for the replacement delay, which may outlast the deadline.
+        let is_unreliable = || problem.borrow().as_ref().is_some_and(|problem| problem.contains("unreliable"));
+        let extra_ns = self.cluster.plan.replace_after_ms * MS;
+        self.run_until(deadline_ns, || problem.borrow().is_none());
+        let deadline_ns = deadline_ns + if is_unreliable() { extra_ns } else { 0 };
         self.expect_by(deadline_ns, POLL_NS, || problem.borrow().clone())
     }
 }
