@@ -17,6 +17,8 @@ const NS_PER_MS: u64 = 1_000_000;
 pub const LOG_TIME_AHEAD_MS: u64 = 10_000;
 /// A clock that falls back further than this was set, and its reply was not just late.
 const DELAY_MS_MAX: u64 = 10_000;
+/// The limit for a peer's first reply. A leader with a wrong clock can advance log time by this much.
+const FIRST_DELAY_MS_MAX: u64 = 500;
 
 /// The leader's state for computing log time.
 #[derive(Debug, Default)]
@@ -25,6 +27,7 @@ pub(super) struct LogTime {
     base_ms: u64,
     /// Boot time from which the half-rate advance is measured.
     base_boot_ns: u64,
+    term_start_ns: u64,
     /// Whether `base_ms` was over [`LOG_TIME_AHEAD_MS`] ahead of the wall clocks.
     is_ahead: bool,
     /// Each peer's wall clock from its latest sample in this term, with the local boot time of arrival.
@@ -41,7 +44,9 @@ impl LogTime {
     /// Resets the state for a new term. `log_time_ms` is the log time of the last entry.
     pub fn start_term(&mut self, log_time_ms: u64, now: Now) {
         let is_ahead = log_time_ms.saturating_sub(now.wall_ms) > LOG_TIME_AHEAD_MS;
-        *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, is_ahead, ..LogTime::default() };
+        let term_start_ns = now.boot_ns;
+        *self =
+            LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, term_start_ns, is_ahead, ..LogTime::default() };
     }
 
     /// Records the wall clock from a reply of this term.
@@ -57,7 +62,9 @@ impl LogTime {
     pub fn correct_for_delay(&self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) -> u64 {
         // The lower rate keeps the drift of the boot clock from adding up.
         let advanced = |it: &Now| it.wall_ms.saturating_add(now.boot_ns.saturating_sub(it.boot_ns) / 8 * 7 / NS_PER_MS);
-        let sudden_ms = self.peer_clocks.get(&from).map_or(0, advanced).saturating_sub(wall_ms);
+        // The first reply may have been on its way since the term began.
+        let first_ms = (now.boot_ns.saturating_sub(self.term_start_ns) / NS_PER_MS).min(FIRST_DELAY_MS_MAX);
+        let sudden_ms = self.peer_clocks.get(&from).map_or(first_ms, |it| advanced(it).saturating_sub(wall_ms));
         let delay_ms = (round_trip_ns / NS_PER_MS).max(if sudden_ms <= DELAY_MS_MAX { sudden_ms } else { 0 });
         now.wall_ms.clamp(wall_ms, wall_ms.saturating_add(delay_ms))
     }
