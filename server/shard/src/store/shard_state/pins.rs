@@ -19,6 +19,8 @@ use std::ops::RangeInclusive;
 const PINS_MAX: usize = 8;
 /// A pin that has not been renewed for this long gives way to a new one, ns. A client renews every 3 to 15 s.
 const ABANDONED_NS: u64 = 30_000_000_000;
+/// The same for a pin that was never renewed. A replica that catches up pins the cuts of snapshots that have long ended.
+const UNCLAIMED_NS: u64 = 2_000_000_000;
 
 /// One replica's state at one index.
 pub(in crate::store) struct Pin {
@@ -119,7 +121,11 @@ impl Pins {
         is_cut: bool,
         counters: &mut StoreCounters,
     ) -> Result<(), Refusal> {
-        let is_abandoned = |pin: &Pin| env.timing.iteration_start().boot_ns >= pin.renewed_ns + ABANDONED_NS;
+        let is_abandoned = |pin: &Pin| {
+            let is_unclaimed = pin.renewed_ns == pin.taken.boot_ns;
+            env.timing.iteration_start().boot_ns
+                >= pin.renewed_ns + if is_unclaimed { UNCLAIMED_NS } else { ABANDONED_NS }
+        };
         let is_alike = |pin: &Pin| pin.replica.shard == shard && pin.cut_term.is_some() == is_cut;
         let alike = self.0.range(of_shard(shard)).filter(|(_, pin)| is_alike(pin));
         let is_full = !Shares::from_iter(alike.map(|(_, pin)| (pin.tenant, 1))).admits(tenant, PINS_MAX);
