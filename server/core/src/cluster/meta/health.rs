@@ -1,6 +1,6 @@
 //! The stores' latest reports, and the health of the nodes that follows from them.
 
-use super::replicas::{has_failed, has_majority, shards_of};
+use super::replicas::{has_failed, has_majority, shards_of, with_role};
 use super::roll_call::RollCall;
 use super::room::Room;
 use super::splits::sizes::ShardSizes;
@@ -247,6 +247,7 @@ impl Reports {
         report.damaged.retain(|&(shard, _)| map.shard(shard).is_some());
         report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
         report.rewriting.retain(|&shard| map.shard(shard).is_some());
+        let is_cut_from_group = !report.is_unfit && report.lost_peers.iter().any(|&it| self.cannot_join(map, from, it));
         let store = self.stores.entry(from).or_default();
         let was_silent = now.boot_ns > store.heard_ns + self.timeout_ns;
         self.has_news |= was_silent || has_news(&store.report, &report);
@@ -264,7 +265,9 @@ impl Reports {
         // A store that receives nothing does not know the meta leader, and reaches it only now and then.
         let was_faulty = std::mem::replace(&mut store.was_faulty, report.is_unfit || report.epoch < map.epoch);
         let may_have_restarted = was_silent && !was_faulty;
-        if may_have_restarted || is_receiving {
+        if is_cut_from_group && !is_receiving {
+            store.advanced_ns = 0;
+        } else if may_have_restarted || is_receiving {
             store.advanced_ns = now.boot_ns;
         } else if is_sound {
             // A very slow disk has sound moments between its stalls. Each cancels only as much of the time before.
@@ -279,6 +282,15 @@ impl Reports {
         store.full_since_ns = is_full.then(|| store.full_since_ns.unwrap_or(now.boot_ns));
         store.heard_ns = now.boot_ns;
         store.report = report;
+    }
+
+    /// Returns whether `store` is joining a Raft group of `peer`, which is fit but does not reach it. If `peer` leads,
+    /// the move never ends.
+    fn cannot_join(&self, map: &ClusterMap, store: StoreId, peer: StoreId) -> bool {
+        let is_cut =
+            self.stores.get(&peer).is_some_and(|it| !it.report.is_unfit && it.report.lost_peers.contains(&store));
+        let is_joining = |shard: &ShardInfo| with_role(shard, ReplicaRole::Joining).is_some_and(|it| it.store == store);
+        is_cut && map.shards_on(peer).any(|shard| is_joining(shard) && map.eventual_pool(shard.id).is_none())
     }
 
     pub fn sizes(&self) -> &BTreeMap<ShardId, u64> {
@@ -540,5 +552,21 @@ mod tests {
         assert_eq!(stuck_seconds(|second| second % 10 != 0).first(), Some(&15));
         assert_eq!(stuck_seconds(|second| second % 10 < 4), [0; 0]);
         assert_eq!(stuck_seconds(|second| second < 90).last(), Some(&89));
+    }
+
+    #[test]
+    fn joining_store_is_stuck_once_it_and_a_fit_voter_have_lost_each_other() {
+        let profile = |id| NodeInfo::new(NodeId(id), format!("kv-{id}:7400").parse().unwrap(), 1).profile();
+        let mut map = super::super::found(ClusterId([7; 16]), &[1, 2, 3].map(profile), &Default::default()).unwrap();
+        map.shards[0].replicas[0].role = ReplicaRole::Joining;
+        let [joining, voter] = [0, 1].map(|at| map.shards[0].replicas[at].store);
+        let now = Now { boot_ns: 100_000_000_000, wall_ms: 0 };
+        for is_unfit in [false, true] {
+            let mut reports = Reports::new(&map, now);
+            let lost = |peer| StoreReport { epoch: map.epoch, lost_peers: vec![peer], ..StoreReport::default() };
+            reports.record(&map, now, voter, StoreReport { is_unfit, ..lost(joining) });
+            reports.record(&map, now, joining, lost(voter));
+            assert_eq!(reports.health(&map, now, &|_| false).stuck.contains(&joining), !is_unfit);
+        }
     }
 }
