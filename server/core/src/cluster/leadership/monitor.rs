@@ -360,9 +360,9 @@ impl Monitor {
         self.has_lasted(self.impaired_since_ns, after_ms)
     }
 
-    /// Returns the peers whose links have been stalled or saturated for `after_ms`, and for at least 10 s.
+    /// Returns the peers that have been stalled, slow or unable for `after_ms`, and for at least 10 s.
     pub fn lost_peers(&self, after_ms: u64) -> Vec<StoreId> {
-        let lost = self.peers.iter().filter(|(_, peer)| self.has_lasted(peer.stalled_since_ns, after_ms));
+        let lost = self.peers.iter().filter(|(_, peer)| self.has_lasted(peer.faulty_since_ns, after_ms));
         lost.map(|(&store, _)| store).collect()
     }
 

@@ -68,8 +68,8 @@ pub(super) struct Peer {
     unechoed_ticks: u32,
     /// The ticks for which the peer has reported a stalled link.
     stalled_ticks: u32,
-    /// The time since which a link has been stalled or saturated, in either direction.
-    pub stalled_since_ns: Option<u64>,
+    /// The time since which a link has been stalled in either direction, or the peer has been slow or unable.
+    pub faulty_since_ns: Option<u64>,
 }
 
 impl Peer {
@@ -122,10 +122,9 @@ impl Peer {
         self.is_unproven |= self.has_silent_link();
         let reports_stall = self.heartbeat().is_some_and(|heartbeat| heartbeat.is_link_stalled);
         self.stalled_ticks = if reports_stall { self.stalled_ticks.saturating_add(1) } else { 0 };
-        // A saturated link stalls only now and then, but no transfer over it ends.
-        let is_saturated = self.round_trip_ns > u64::from(SILENT_TICKS) * TICK_NS
-            && self.state().is_some_and(|state| state.priority == Priority::Slow);
-        self.stalled_since_ns = (self.is_stalled() || is_saturated).then(|| self.stalled_since_ns.unwrap_or(now_ns));
+        // A saturated link or disk stalls only now and then, but a transfer from it may never end.
+        let is_slow = self.state().is_some_and(|state| matches!(state.priority, Priority::Slow | Priority::Unable));
+        self.faulty_since_ns = (self.is_stalled() || is_slow).then(|| self.faulty_since_ns.unwrap_or(now_ns));
         self.late_ns = (self.late_ns / 16 * 15).max(self.present_late_ns());
     }
 

@@ -304,7 +304,8 @@ impl HealthHandler<'_> {
         // A store that cannot receive the map does not know its new peers, and sends them nothing.
         let is_connected =
             |peer: &StoreId| self.net.links.is_link_up(*peer, Link::Control) && !self.env.is_down(peer.node);
-        let silent = self.health.monitor.lost_peers(0).into_iter().filter(is_connected);
+        let lost = self.health.monitor.lost_peers(0);
+        let silent = self.health.monitor.stalled_peers().filter(|peer| lost.contains(peer) && is_connected(peer));
         let of_peers = conflicts.chain(silent.chain(unreachable).map(|peer| (Cause::LinkStalled, Some(peer))));
         let mut problems: Problems =
             of_store.chain(of_peers).chain(self.health.monitor.problems()).map(|it| (it, Vec::new())).collect();

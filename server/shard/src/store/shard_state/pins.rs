@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 const PINS_MAX: usize = 8;
 /// A pin that has not been renewed for this long gives way to a new one, ns. A client renews every 3 to 15 s.
 const ABANDONED_NS: u64 = 30_000_000_000;
-/// The same for a pin that was never renewed. A replica that catches up pins the cuts of snapshots that have long ended.
+/// The same for a pin that was never renewed. A replica that catches up pins the cuts of snapshots that have ended.
 const UNCLAIMED_NS: u64 = 2_000_000_000;
 
 /// One replica's state at one index.
