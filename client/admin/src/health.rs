@@ -233,7 +233,7 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
         problem.details.retain(|detail| seen.insert(detail.clone()));
     }
     let mut health = Health { meta: meta.pop(), shards, problems, outages: inputs.outages, ..Health::default() };
-    conditions::add(replies, &mut health);
+    conditions::add(map, replies, &mut health);
     // A new leader that cannot commit serves no reads either (Raft §8).
     for shard in health.shards.iter_mut().filter(|shard| shard.state == ShardState::RefusingWrites) {
         let store = shard.leader.and_then(|leader| replies.get(&leader)?.as_ref().ok());

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::Condition;
 
 use super::{Cause, Health, ReplicaHealth, ShardHealth, ShardState};
 use crate::{NodeId, Replies, ShardId, StoreId};
 
-pub(super) fn add(replies: &Replies, health: &mut Health) {
+pub(super) fn add(map: &ClusterMap, replies: &Replies, health: &mut Health) {
     let statuses = replies.iter().filter_map(|(&store, reply)| Some((store, reply.as_ref().ok()?)));
     let mut all: Vec<_> = statuses.flat_map(|(store, it)| it.conditions.iter().map(move |it| (store, it))).collect();
     // Other fields of a report show these without delay, and with their errors.
@@ -26,10 +27,15 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
     let hosted = if all.is_empty() { BTreeMap::new() } else { shards_by_store(&groups) };
     for (store, condition @ &Condition { cause, peer, ref shards, age_ms }) in all {
         let subjects: Vec<StoreId> = match (cause, peer) {
-            // Both ends report a stalled link. The fault is at the node that has more of them.
+            // Both ends report a stalled link. The fault is at the node that has more of them, or no other link.
             (Cause::LinkStalled, Some(peer)) => {
                 let most = stalled[&store.node].len().max(stalled[&peer.node].len());
-                [store, peer].into_iter().filter(|end| stalled[&end.node].len() == most).collect()
+                let is_isolated = |end: &StoreId| {
+                    let is_unreached = |node| node == end.node || stalled[&end.node].contains(&node);
+                    let is_alone = |&id| map.shard(id).is_some_and(|it| it.stores().all(|it| is_unreached(it.node)));
+                    hosted.get(end).is_some_and(|shards| shards.iter().all(is_alone))
+                };
+                [store, peer].into_iter().filter(|end| stalled[&end.node].len() == most || is_isolated(end)).collect()
             }
             (Cause::NoSpace | Cause::CommitStalled | Cause::Mismatch, _) => Vec::new(),
             _ => vec![peer.unwrap_or(store)],
