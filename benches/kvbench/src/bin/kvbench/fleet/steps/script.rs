@@ -128,7 +128,19 @@ impl<'a> Script<'a> {
         self.await_all("the map lists the data node", |group| group.has_data_node).await?;
         self.await_health().await?;
         let create = format!("keyspace create {} --replicas 1 --shards {}", data_node::NAME, data_node::SHARDS);
-        self.kvctl(&create, &[0]).await?;
+        // A node that has just started may not receive replicas yet, and a hollow store cannot hand a shard over.
+        loop {
+            self.kvctl(&create, &[0]).await?;
+            let builder = Admin::builder().seeds(self.fleet.seeds()).credential(self.fleet.credential.clone());
+            let mut admin = builder.connect().await?;
+            let node = admin.node(data_node::NAME)?.id;
+            let pool = admin.map.keyspaces.iter().find(|it| it.name == data_node::NAME).map(|it| it.pool);
+            let shards = admin.map.shards.iter().filter(|shard| Some(shard.id.pool()) == pool);
+            if shards.flat_map(|shard| shard.stores()).all(|store| store.node == node) {
+                break;
+            }
+            admin.drop_keyspace(data_node::NAME).await?;
+        }
         let client = self.client().await?.keyspace(data_node::NAME).await?;
         self.fleet.load = Some(Load::start(client));
         Ok(())
