@@ -95,7 +95,8 @@ impl Chaos {
             trace: 0,
             serial: 0,
         };
-        for shard in chaos.w.map.shards.to_vec() {
+        let shards = chaos.w.map.shards.to_vec();
+        for shard in shards {
             let clock_offset_ms = chaos.random_below(200_000) as i64 - 100_000;
             chaos.groups.insert(
                 shard.id,
