@@ -8,10 +8,11 @@ import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import conftest  # noqa: F401 - It selects the programs.
 import redis
-from conftest import Cluster, unused_host
 
 import ringkv
+from ringkv.testing import Cluster, unused_host
 
 ROUNDS = 7
 CALLS = 5000

@@ -8,9 +8,10 @@ from contextlib import closing
 from datetime import timedelta
 
 import pytest
-from conftest import ROOT, Cluster, wait_until
+from conftest import ROOT, wait_until
 
 import ringkv
+from ringkv.testing import Cluster
 
 
 def test_conditions_report_the_current_version(kv):

@@ -14,9 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from conftest import unused_host, wait_until
+from conftest import busiest_leader, wait_until
 
 import ringkv
+from ringkv.testing import unused_host
 
 fork = multiprocessing.get_context("fork")
 # A background job of a shell inherits an ignored SIGINT.
@@ -210,7 +211,7 @@ def test_forked_workers_and_tasks_keep_the_total_while_leaders_are_killed(cluste
     try:
         for _ in range(3):
             wait_for_each_caller()
-            leader = cluster.busiest_leader()
+            leader = busiest_leader(cluster)
             cluster.kill(leader)
             wait_for_each_caller()
             cluster.start(leader)
@@ -221,4 +222,4 @@ def test_forked_workers_and_tasks_keep_the_total_while_leaders_are_killed(cluste
         assert process.exitcode == 0
     assert sum(int(row.value) for row in kv.scan(("account",))) == 100 * ACCOUNTS
     assert [int(row.value) for row in kv.scan(("transfers",))] == list(acknowledged)
-    cluster.busiest_leader()
+    busiest_leader(cluster)

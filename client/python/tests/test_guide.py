@@ -62,3 +62,19 @@ def test_application_sells_only_its_stock(examples):
     finally:
         server.terminate()
         server.wait()
+
+
+def test_fixture_gives_each_test_an_empty_keyspace_whatever_the_environment(tmp_path, monkeypatch):
+    [example] = re.findall(r"^```py\n(.*?)^```", (ROOT / "docs/use/python.md").read_text(), re.DOTALL | re.MULTILINE)
+    (tmp_path / "test_first.py").write_text(example)
+    (tmp_path / "test_second.py").write_text(example)
+    (tmp_path / "test_url.py").write_text(
+        "import ringkv\n"
+        "def test_default(ringkv_client):\n"
+        "    ringkv.connect().put('key', 1)\n"
+        "    assert ringkv_client.get('key') == b'1'\n"
+    )
+    monkeypatch.setenv("RINGKV_URL", "ringkv://127.0.0.1:1")
+    monkeypatch.setenv("RINGKV_CREDENTIAL_FILE", "absent")
+    output, _ = python(tmp_path, "-m pytest", stdout=subprocess.PIPE, text=True).communicate()
+    assert "3 passed in" in output, output

@@ -11,11 +11,12 @@ from datetime import timedelta
 from typing import Any, Literal, NoReturn
 
 from . import _native
-from ._errors import Error
+from ._errors import Advice, Error, LockLostError, Outcome
 from ._eventual import Counter, Lww, Set, Siblings
 from ._handle import Handle, T, ignore, key_list, pairs
 from ._streams import Scan, Watch
 from ._types import AnyKey, Key, Row, Time, Value
+from ._waiting import wait
 
 # The default of a condition. `None` would turn a compare-and-set on an absent key into a plain write.
 UNSET: Any = ...
@@ -56,7 +57,7 @@ def connect(
         TimeoutError: No seed has answered.
         AccessDeniedError, NoKeyspaceError: The cluster has refused the credential, or lacks the keyspace.
     """
-    return Client(_native.connect(url, lazy, locals()).wait())
+    return Client(wait(_native.connect(url, lazy, locals())))
 
 
 class Client(Handle):
@@ -224,7 +225,7 @@ class Client(Handle):
             ContendedError: Other writes kept changing what `work` reads until the timeout.
         """
         with Runs(self._native.transact(timeout)) as runs:
-            while run := runs.native.next().wait():
+            while run := wait(runs.native.next()):
                 with runs.record(run):
                     result = work(Transaction(run))
                     check_has_run(result)
@@ -238,6 +239,9 @@ class Client(Handle):
 
         If this process dies, the lock ends after `ttl`. `timeout=math.inf` waits without a limit, and `try_lock` not
         at all.
+
+        If the lock is lost, an `async with` block is cancelled at its next `await`. Nothing can interrupt blocking
+        code, so a loop must call `Lock.check`.
 
         Raises:
             ContendedError: Another owner held the lock until the timeout.
@@ -343,13 +347,13 @@ class LockBlock:
 class BlockingLockBlock(LockBlock):
     def __enter__(self) -> Any:
         with self._entering():
-            self._held = self._acquire().wait()
+            self._held = wait(self._acquire())
         return self._held and Lock(self._held)
 
     def __exit__(self, kind: object, *exception: object) -> None:
         if held := self._leave():
             with cleanup_after(kind) as timeout:
-                held.finish(timeout).wait()
+                wait(held.finish(timeout))
 
 
 @contextmanager
@@ -471,3 +475,18 @@ class Lock(Handle):
         """The time until the lock expires unless it is renewed. It is zero, and thus false, once the lock is lost."""
         remaining: timedelta = self._native.remaining()
         return remaining
+
+    def check(self) -> None:
+        """Raises `LockLostError` if the lock may have ended. It sends nothing, so each round of a loop can call it."""
+        if not self.remaining:
+            raise lock_lost()
+
+
+def lock_lost() -> LockLostError:
+    """Returns the error of a block whose lock has ended early. The block may have written since then."""
+    error = LockLostError(
+        "the lock may have ended before its work (outcome unknown); check the writes of the work before you repeat it"
+    )
+    error.outcome = Outcome.UNKNOWN
+    error.advice = Advice.VERIFY_BY_READ
+    return error

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NoReturn, TypeVar
 
 from ._types import Key
+from ._waiting import wait
 
 T = TypeVar("T")
 
@@ -19,7 +20,7 @@ class Handle:
     @staticmethod
     def _run(call: Any, convert: Callable[[Any], T] | None = None) -> T:
         """Returns the result of a native call, after `convert`."""
-        result: T = call.wait()
+        result: T = wait(call)
         return result if convert is None else convert(result)
 
     @staticmethod

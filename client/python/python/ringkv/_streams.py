@@ -5,6 +5,7 @@ from typing import Any
 from ._errors import ClosedError
 from ._handle import Handle
 from ._types import Event, Row, Time
+from ._waiting import wait
 
 
 class Scan(Handle):
@@ -16,7 +17,7 @@ class Scan(Handle):
     def __next__(self) -> Row:
         fields = self._native.pop()
         if fields is None:
-            self._native.fetch().wait()
+            wait(self._native.fetch())
             fields = self._native.pop()
         if fields is None:
             raise StopIteration
@@ -43,7 +44,7 @@ class Watch(Handle):
 
     def next_batch(self, *, timeout: Time | None = None) -> list[Event]:
         """Waits for the next events. The list is empty at the timeout, and if only the cursor has advanced."""
-        return to_events(self._native.next_batch(timeout).wait_for_item())
+        return to_events(wait(self._native.next_batch(timeout), is_item=True))
 
     def close(self) -> None:
         """Ends the iteration, also one that waits in another thread or task."""
@@ -53,7 +54,7 @@ class Watch(Handle):
         return self
 
     def __next__(self) -> Event:
-        fields = self._native.next_event().wait_for_item()
+        fields = wait(self._native.next_event(), is_item=True)
         if fields is None:
             raise StopIteration
         return Event(*fields)

@@ -12,6 +12,7 @@ import functools
 import inspect
 import itertools
 import os
+import sys
 import weakref
 from collections.abc import Coroutine
 
@@ -91,16 +92,37 @@ class _Opening(Coroutine):
     __enter__ = __exit__ = __aiter__ = _refuse
 
 
+# A renewal can find the lock lost before its TTL has ended, so a block looks at it at least this often.
+_LOCK_CHECK_SECONDS = 0.25
+
+
 class _AsyncLockBlock(_client.LockBlock):
+    """Cancels its task when the lock is lost, and turns that cancellation into an error, like `asyncio.timeout`."""
+
     async def __aenter__(self):
         with self._entering():
             self._held = await _await_call(self._acquire())
+        self._task = asyncio.current_task()
+        self._has_cancelled = False
+        self._timer = asyncio.get_running_loop().call_soon(self._check) if self._held else None
         return self._held and _client.Lock(self._held)
 
+    def _check(self):
+        if seconds := self._held.remaining().total_seconds():
+            self._timer = asyncio.get_running_loop().call_later(min(seconds, _LOCK_CHECK_SECONDS), self._check)
+        else:
+            self._has_cancelled = self._task.cancel()
+
     async def __aexit__(self, kind, *exception):
+        if self._timer is not None:
+            self._timer.cancel()
+        # Another cancellation must go on. Python 3.10 does not count them.
+        is_lost = self._has_cancelled and (sys.version_info < (3, 11) or self._task.uncancel() == 0)
         if held := self._leave():
             with _client.cleanup_after(kind) as timeout:
                 await _await_call(held.finish(timeout))
+        if is_lost and kind is asyncio.CancelledError:
+            raise _client.lock_lost() from None
 
 
 _async_classes = {_client.BlockingLockBlock: _AsyncLockBlock}

@@ -1,0 +1,91 @@
+"""Services that run for long: their locks end visibly, and they work under gevent."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+from conftest import busiest_leader, wait_until
+
+import ringkv
+
+
+@contextmanager
+def silence(cluster):
+    for node in cluster.nodes.values():
+        node.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for node in cluster.nodes.values():
+            node.send_signal(signal.SIGCONT)
+        busiest_leader(cluster)
+
+
+def test_async_block_ends_when_its_lock_is_lost(cluster, url):
+    async def main():
+        async with ringkv.aio.connect(url) as kv:
+            with pytest.raises(ringkv.LockLostError) as lost:
+                async with kv.lock("leader", ttl=2):
+                    with silence(cluster):
+                        await asyncio.sleep(10)
+                    pytest.fail("the block has outlasted its lock")
+            assert lost.value.outcome is ringkv.Outcome.UNKNOWN
+
+            # The task is not cancelled, so it can take the lock again.
+            async with kv.lock("leader", ttl=60, timeout=120):
+                await kv.put("key", 1)
+
+    asyncio.run(main())
+
+
+def test_async_block_ends_when_its_key_is_deleted_although_it_catches_errors(url):
+    async def main():
+        async with ringkv.aio.connect(url) as kv, kv.lock("leader", ttl=3):
+            await kv.delete("leader")
+            for _ in range(100):
+                try:
+                    await asyncio.sleep(0.1)
+                except Exception:
+                    continue
+            pytest.fail("the block has outlasted its lock")
+
+    with pytest.raises(ringkv.LockLostError):
+        asyncio.run(main())
+
+
+def test_blocking_loop_ends_at_its_check(kv):
+    with pytest.raises(ringkv.LockLostError), kv.lock("leader", ttl=3) as lock:
+        lock.check()
+        kv.delete("leader")
+        wait_until(lambda: not lock.remaining)
+        lock.check()
+        pytest.fail("the check has passed without the lock")
+
+
+def test_greenlets_run_while_others_wait_also_after_a_fork(url):
+    script = f"""
+from gevent import monkey
+monkey.patch_all()
+import os, time, gevent, ringkv
+kv = ringkv.connect({url!r})
+def hold():
+    with kv.lock("lock", 60, timeout=20):
+        kv.put("count", int(kv.get("count") or 0) + 1)
+        time.sleep(0.2)
+def run():
+    with kv.watch(key="count") as events:
+        reader = gevent.spawn(lambda: [next(events).value for _ in range(4)])
+        gevent.joinall([gevent.spawn(hold) for _ in range(4)], raise_error=True)
+        return reader.get()
+assert run() == [b"1", b"2", b"3", b"4"]
+if (child := os.fork()) == 0:
+    os._exit(run() != [b"5", b"6", b"7", b"8"])
+assert os.waitpid(child, 0)[1] == 0
+assert kv.transact(lambda tx: tx.get("count")) == next(kv.scan("count")).value == b"8"
+with gevent.Timeout(0.1, False):
+    next(kv.watch("quiet"))
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=40)
