@@ -19,6 +19,9 @@ const REPLICAS_PER_TRANSFER: usize = 16;
 const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
 /// The pause after all voters have failed to reach a learner, ns. The meta leader needs it to find that learner stuck.
 const ROTATION_INTERVAL_NS: u64 = 18_000_000_000;
+/// A leader keeps a move although its link to the learner fails for this long, ns. The learner may only be restarting,
+/// and the next leader would send all tables again.
+const ROTATION_DELAY_NS: u64 = 5_000_000_000;
 /// A transfer counts as failed if the leadership returns within this time, ns.
 const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
@@ -53,7 +56,7 @@ impl HealthHandler<'_> {
     ///
     /// That is the preferred leader of a settled shard. A moving shard keeps its leader, which is the source of the new
     /// replica. But if the link to that replica fails while its store seems sound, the voters lead in turn.
-    fn next_leader(&self, now: Now, slot: Slot) -> Option<MemberId> {
+    fn next_leader(&mut self, now: Now, slot: Slot) -> Option<MemberId> {
         let replica = &self.shards[slot].replica;
         let info = self.env.map.shard(self.shards[slot].shard).filter(|_| replica.is_leader())?;
         let may_lead = |member: &MemberId| {
@@ -75,7 +78,12 @@ impl HealthHandler<'_> {
         let is_blocked = awaited.iter().filter(|&&it| it != replica.raft.id()).any(is_cut_off);
         let others = config.voters.iter().copied().filter(may_lead);
         let next = others.min_by_key(|&voter| (voter < replica.raft.id(), voter));
-        next.filter(|_| is_blocked && now.boot_ns >= replica.leader_timers.next_rotation_ns)
+        let is_copying = !is_blocked && !config.learners.is_empty();
+        let rotation_ns = &mut self.shards[slot].replica.leader_timers.next_rotation_ns;
+        if is_copying {
+            *rotation_ns = (now.boot_ns + ROTATION_DELAY_NS).max(*rotation_ns);
+        }
+        next.filter(|_| is_blocked && now.boot_ns >= *rotation_ns)
     }
 
     /// Transfers some leaderships to their [next leaders](Self::next_leader), if those are up to date.
@@ -86,7 +94,7 @@ impl HealthHandler<'_> {
             let cooled_down = now.boot_ns.saturating_sub(state.replica.leader_timers.last_transfer_ns)
                 > TRANSFER_COOLDOWN_NS << state.replica.leader_timers.failed_transfers.min(6);
             let Some(preferred) = self.next_leader(now, slot).filter(|_| cooled_down) else { continue };
-            let status = state.replica.raft.status();
+            let status = self.shards[slot].replica.raft.status();
             if status.peers.iter().any(|p| p.member == preferred && p.matched == status.last_index) {
                 let replica = &mut self.shards[slot].replica;
                 let led_ns = replica.raft.leader_since_ns().unwrap_or_default();
