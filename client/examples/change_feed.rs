@@ -4,7 +4,7 @@
 //! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::typed::TypedWatch;
-use ringkv::{Advice, Client, Error};
+use ringkv::{Client, Error};
 use ringkv_testing::seeds_from_args;
 use std::time::Duration;
 
@@ -40,11 +40,7 @@ impl Consumer {
     /// Handles the next batch, and returns its number of orders. After an error, start the consumer again.
     async fn step(&mut self) -> Result<usize, Error> {
         // The consumers of this example alternate. One that runs alone needs no timeout.
-        let batch = match self.watch.next_batch().timeout(Duration::from_millis(50)).await {
-            // A shard has no leader at the moment. The watch goes on without a gap.
-            Err(error) if error.advice() == Advice::Retry => return Ok(0),
-            batch => batch?,
-        };
+        let batch = self.watch.next_batch().timeout(Duration::from_millis(50)).await?;
         let amount: i64 = batch.events.iter().filter_map(|event| event.value).sum();
         let cursor = batch.cursor.to_string();
         // One command stores the result with the cursor, so a crash can neither lose an order nor count it twice. Its

@@ -7,6 +7,7 @@ mod background;
 pub(crate) mod call_queue;
 pub(crate) mod clock;
 mod leases;
+pub(crate) mod outages;
 pub(crate) mod readers;
 pub(crate) mod socket;
 
@@ -16,10 +17,12 @@ use crate::driver::socket::Socket;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use leases::LeaseDriver;
+use outages::{Outages, Subject};
 use readers::{Load, Readers};
 use ringkv_net::{Credential, DialError, Dialer, unique_id};
 use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig, SessionGroup};
 use ringkv_wire::address::Address;
+use ringkv_wire::hello::HandshakeStatus;
 use socket2::{Domain, Type};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -63,7 +66,7 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
     let load = Load::new(runtime.metrics().num_workers()).filter(|_| io.spin.is_zero());
     // The session enforces the timeout of each connect.
     let dialer = Dialer::new(Duration::MAX).with_credential(io.credential.clone());
-    let launcher = Launcher { runtime: runtime.clone(), config, io, dialer, watchdog, names: Arc::default(), load };
+    let launcher = Launcher { runtime: runtime.clone(), config, io, dialer, watchdog, shared: Arc::default(), load };
     let session = launcher.new_session();
     let readers = launcher.load.clone().map(|load| {
         let launcher = launcher.clone();
@@ -74,6 +77,13 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
     launcher.start(session, readers, Some(leases))
 }
 
+/// What the calls of all drivers of a client record for its log and its spans.
+#[derive(Default)]
+pub(crate) struct Shared {
+    pub names: KeyspaceNames,
+    pub outages: Outages,
+}
+
 /// The settings and the state that all drivers of a client have in common.
 #[derive(Clone)]
 struct Launcher {
@@ -82,7 +92,7 @@ struct Launcher {
     io: IoSettings,
     dialer: Dialer,
     watchdog: Option<Watchdog>,
-    names: Arc<KeyspaceNames>,
+    shared: Arc<Shared>,
     load: Option<Arc<Load>>,
 }
 
@@ -108,12 +118,12 @@ impl Launcher {
     }
 
     fn start(&self, session: Session, readers: Option<Readers>, leases: Option<LeaseDriver>) -> CallSender {
-        let Launcher { runtime, config, io: IoSettings { spin, credential }, dialer, watchdog, names, load } =
+        let Launcher { runtime, config, io: IoSettings { spin, credential }, dialer, watchdog, shared, load } =
             self.clone();
         let seeds = config.seeds.clone();
-        let (calls, receiver) = call_queue::channel(config, credential, watchdog, names, readers, leases);
-        let driver =
-            Driver { session, receiver, dialer, seeds, sockets: BTreeMap::new(), actions: Actions::default(), spin };
+        let (calls, receiver) = call_queue::channel(config, credential, watchdog, shared.clone(), readers, leases);
+        let sockets = BTreeMap::new();
+        let driver = Driver { session, receiver, dialer, seeds, sockets, actions: Actions::default(), spin, shared };
         calls.set_runtime(&runtime);
         match load {
             Some(load) => calls.spawn(load.measure(Box::pin(driver.run()))),
@@ -176,6 +186,7 @@ struct Driver {
     sockets: BTreeMap<ConnKey, Socket>,
     actions: Actions,
     spin: Duration,
+    shared: Arc<Shared>,
 }
 
 impl Driver {
@@ -281,10 +292,16 @@ impl Driver {
             Ok((hello, stream)) => {
                 socket.opened(stream);
                 tracing::debug!(conn = key.0, store = %hello.from, status = ?hello.status, "connected");
+                if hello.status == HandshakeStatus::Accepted {
+                    self.shared.outages.end(&Subject::Node(hello.from.node));
+                }
                 self.session.opened(now, key, &hello);
                 self.poll_socket(now, key);
             }
             Err(error @ DialError::Io(_)) => self.on_closed(now, key, ConnectionError::Io(error.to_string().into())),
+            Err(error @ DialError::Lookup(_)) => {
+                self.on_closed(now, key, ConnectionError::Unresolved(error.to_string().into()))
+            }
             Err(error) => self.on_closed(now, key, ConnectionError::Unusable(error.to_string().into())),
         }
     }
@@ -341,6 +358,10 @@ impl Driver {
         for key in actions.close.drain(..) {
             tracing::debug!(conn = key.0, "closing");
             self.sockets.remove(&key);
+        }
+        for (node, address, error) in &actions.failed {
+            let cause = format_args!("{address}: {error}; calls go to the other replicas");
+            self.shared.outages.begin(Subject::Node(*node), cause);
         }
         self.receiver.complete(&mut actions.done);
         self.actions = actions;

@@ -247,6 +247,12 @@ impl Error {
     }
 }
 
+/// Returns the start of `key` for a message.
+pub(crate) fn shown(key: &[u8]) -> String {
+    let (start, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES));
+    format!("{}{}", start.escape_ascii(), if rest.is_empty() { "" } else { "..." })
+}
+
 fn is_cluster_replaced(detail: &Detail) -> bool {
     match detail {
         Detail::Snapshot(failure) => is_cluster_replaced(&failure.cause),
@@ -286,10 +292,7 @@ impl fmt::Display for Error {
                 write!(f, "cannot reach the cluster: {failure}")
             }
             Repr::Call(detail, None) => detail.fmt(f),
-            Repr::Call(detail, Some(key)) => {
-                let (shown, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES));
-                write!(f, "key \"{}{}\": {detail}", shown.escape_ascii(), if rest.is_empty() { "" } else { "..." })
-            }
+            Repr::Call(detail, Some(key)) => write!(f, "key \"{}\": {detail}", shown(key)),
             Repr::Admin(error) => error.fmt(f),
             Repr::Local(_, source) => source.0.fmt(f),
             Repr::Partial { cause, done: 0, .. } => cause.fmt(f),

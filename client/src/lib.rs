@@ -163,6 +163,9 @@
 //! # Statistics and tracing
 //! [`Client::stats`] returns calls by kind, errors by outcome, latency histograms, retries and queue depths.
 //!
+//! The client logs one warning when it loses a node or a lock, or when a watch falls behind, and one line at `INFO`
+//! when that is over. These lines name the key of the lock.
+//!
 //! Each call opens a [`tracing`] span named `ringkv`, with the target `ringkv::call` and the level `DEBUG`. It is a
 //! child of the span in which the call is first polled, and lasts through all retries. It holds no key and no value.
 //!

@@ -3,6 +3,7 @@
 use crate::client::attempts::Attempts;
 use crate::client::results;
 use crate::driver::clock;
+use crate::driver::outages::Subject;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::request::{Async, Mode, Options, Plain, Task};
@@ -88,7 +89,8 @@ impl Client {
 impl<M: Mode> Client<M> {
     /// Acquires the lock at `key` for `ttl`, and waits for it while another owner holds it.
     ///
-    /// The wait ends at the timeout, 10 s by default, and outlasts failovers. [`Duration::MAX`] waits without a limit.
+    /// The wait ends at the timeout, 10 s by default, and outlasts failovers. [`Duration::MAX`] waits without a limit,
+    /// and zero tries once, like [`Client::try_lock`] with the default timeout.
     /// The waiters of all clients are served in the order of their arrival, and dead ones delay the others by at most
     /// 4 s. The lock is not reentrant. `ttl` is 1 ms to 100 years. The key must have no other use.
     ///
@@ -105,6 +107,9 @@ impl<M: Mode> Client<M> {
     pub fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Lock<M>, Plain, M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
+            if options.timeout == Some(Duration::ZERO) {
+                return client.try_lock(key, ttl).run(Options::default()).await?.ok_or(Detail::LockHeld.into());
+            }
             let mut attempts = Attempts::start(&client, options)?;
             let mut place = Place::default();
             let mut losses = 0;
@@ -280,7 +285,20 @@ impl<M: Mode> Lock<M> {
         }
         self.token = token;
         self.is_with_caller = true;
+        self.client.mode.calls()?.outages().end(&self.subject());
         Ok(true)
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::Lock(self.client.keyspace, self.recipe.key().clone())
+    }
+
+    /// Logs the loss of the lock, and returns `cause`. The holder may not be waiting for the call that has found it.
+    fn report_loss(&self, cause: Error) -> Error {
+        if let Ok(calls) = self.client.mode.calls() {
+            calls.outages().begin(self.subject(), &cause);
+        }
+        cause
     }
 
     /// Returns the fencing token. It is higher than that of every earlier holder of this key, and a renewal keeps it.
@@ -299,6 +317,12 @@ impl<M: Mode> Lock<M> {
         let elapsed_ns = clock::now().boot_ns.saturating_sub(self.renewed_ns.load(Ordering::Relaxed));
         let is_over = self.is_over.load(Ordering::Relaxed);
         if is_over { Duration::ZERO } else { self.ttl.saturating_sub(Duration::from_nanos(elapsed_ns)) }
+    }
+
+    /// Fails with [`ErrorKind::LockLost`] and an unknown outcome once no time [remains](Lock::remaining). The call
+    /// sends nothing. Work that blocks is not cancelled by a loss, so it should call this in each round of its loop.
+    pub fn check(&self) -> Result<()> {
+        if self.remaining().is_zero() { Err(lost_during_work(Detail::LockLost.into())) } else { Ok(()) }
     }
 
     /// Restarts the TTL. The token stays the same.
@@ -341,11 +365,13 @@ impl<M: Mode> Lock<M> {
                 self.leases()?.sleep(delay).await?;
                 let remaining = self.remaining();
                 if remaining.is_zero() {
-                    return Err(failure.unwrap_or_else(|| Detail::LockLost.into()));
+                    return Err(self.report_loss(failure.unwrap_or_else(|| Detail::LockLost.into())));
                 }
                 let timeout = options.timeout.unwrap_or(remaining).min(remaining);
                 failure = match self.renew().run(Options::within(timeout)).await {
-                    Err(error) if !matches!(error.advice(), Advice::Retry | Advice::VerifyByRead) => return Err(error),
+                    Err(error) if !matches!(error.advice(), Advice::Retry | Advice::VerifyByRead) => {
+                        return Err(self.report_loss(error));
+                    }
                     result => result.err(),
                 };
             }
@@ -391,7 +417,7 @@ impl<M: Mode> Lock<M> {
         match self.leases()?.command(command).timeout_or_default(options.timeout).run().await {
             Err(error) if error.is_condition_failed() => {
                 self.is_over.store(true, Ordering::Relaxed);
-                Err(Detail::LockLost.into())
+                Err(self.report_loss(Detail::LockLost.into()))
             }
             Err(error) if error.outcome() != Outcome::Applied => Err(error),
             _ => Ok(()),

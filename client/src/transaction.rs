@@ -228,6 +228,11 @@ impl<M: Mode> Transaction<M> {
         self.write(key, Action::Put(value.into_bytes()), TtlChange::Set(ttl_to_ms(ttl)));
     }
 
+    /// Like [`Transaction::put`], but the key keeps the TTL that it has at the commit.
+    pub fn put_keep_ttl(&self, key: impl IntoBytes, value: impl IntoBytes) {
+        self.write(key, Action::Put(value.into_bytes()), TtlChange::Keep);
+    }
+
     /// Deletes `key` at the commit.
     pub fn delete(&self, key: impl IntoBytes) {
         self.write(key, Action::Delete, TtlChange::Keep);

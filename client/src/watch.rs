@@ -8,12 +8,12 @@ use crate::driver::clock;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::key::IntoRange;
-use crate::request::{Async, Mode, Plain, Subscribe, Task};
+use crate::request::{Async, Mode, Options, Plain, Subscribe, Task};
 use crate::{Client, Error, ErrorKind, Result};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FusedStream, FuturesUnordered, Stream, StreamExt};
-use ringkv_session::watch::Watcher;
-use ringkv_session::{QueryReply, ShardId};
+use ringkv_session::watch::{RETRY_DELAY, Watcher};
+use ringkv_session::{Command, QueryReply, ShardId};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -24,8 +24,9 @@ use std::task::{Context, Poll, ready};
 /// Each write is reported once, in version order within its shard, also across failovers. Writes to different shards
 /// have no order. The [expiry](Event::is_expiry) of a key is reported too, about 0.5 s after its TTL has ended.
 ///
-/// Read the watch with [`Watch::next_batch`], [`Watch::next`], or as a [`Stream`] of single events. The stream ends
-/// after the first error that a retry cannot cure. All ways are cancellation-safe.
+/// Read the watch with [`Watch::next_batch`], [`Watch::next`], or as a [`Stream`] of single events. All ways are
+/// cancellation-safe. The watch outlasts an outage by itself, and [is behind](Watch::is_behind) meanwhile. Each error
+/// is therefore final, and ends the stream.
 ///
 /// A watch that is not read stops polling. It then holds at most one reply per shard, which is about 256 KiB plus one
 /// value or one command. Dropping the watch ends it.
@@ -98,8 +99,7 @@ impl<M: Mode> Client<M> {
                 return Ok(Watch::new(&client, watcher.after(&cursor)?));
             }
             let mut watch = Watch::new(&client, watcher);
-            let started =
-                |watcher: &mut Watcher| watcher.take_error().map(Err).or(watcher.is_started().then_some(Ok(())));
+            let started = |watcher: &mut Watcher| watcher.error().map(Err).or(watcher.is_started().then_some(Ok(())));
             let late =
                 || Error::new(ErrorKind::Timeout, "the watch did not start in time; retry, or raise the timeout");
             let timeout = client.has_explicit_timeout(options)?.then(|| limit.left());
@@ -128,17 +128,17 @@ impl<M: Mode> Watch<M> {
     /// Waits for the next events, by default without a time limit. At a timeout, it returns a batch without events.
     ///
     /// If only other keys of the keyspace are written, the call returns a batch without events after a quarter of the
-    /// retention. Its cursor replaces the saved one, which would otherwise fall out of the retention.
+    /// retention. Its cursor replaces the saved one, which would otherwise fall out of the retention. The call
+    /// also returns when [`Watch::is_behind`] changes.
     ///
     /// # Errors
-    /// After an error with [`Advice::Retry`](crate::Advice::Retry), the same watch continues without a gap. That is
-    /// [`ErrorKind::Timeout`] if a shard had no leader for the call timeout. The following errors end the watch, and
-    /// every later call repeats them:
+    /// Each error ends the watch, and every later call repeats it:
     ///
     /// - [`ErrorKind::Compacted`] if the next changes are no longer kept.
     /// - [`ErrorKind::InvalidInput`] if the keyspace no longer records its changes, or the cluster has never had the
     ///   position of the cursor.
-    /// - [`ErrorKind::NoKeyspace`] and [`ErrorKind::Closed`].
+    /// - [`ErrorKind::NoKeyspace`], [`ErrorKind::AccessDenied`] and [`ErrorKind::Closed`].
+    /// - Any error with [`Advice::Reconnect`](crate::Advice::Reconnect) if another cluster has replaced this one.
     pub fn next_batch(&mut self) -> Task<'_, Batch, Plain, M> {
         self.client.clone().task(move |_, options, _| async move {
             Ok(match self.take_within(options.timeout, |watcher| watcher.next_batch(clock::now())).await? {
@@ -155,6 +155,12 @@ impl<M: Mode> Watch<M> {
         self.watcher.cursor().clone()
     }
 
+    /// Returns whether a shard has not answered for the client's call timeout, so that its newest writes may be
+    /// missing. The watch reports them once the shard is back. The result changes only while the watch is read.
+    pub fn is_behind(&self) -> bool {
+        self.watcher.outage().is_some()
+    }
+
     async fn take_within<T>(&mut self, timeout: Option<std::time::Duration>, take: Take<T>) -> Result<Option<T>> {
         let client = self.client.clone();
         let output = poll_fn(|cx| self.poll_until(cx, take));
@@ -169,7 +175,7 @@ impl<M: Mode> Watch<M> {
             return Poll::Ready(None);
         }
         let item = ready!(self.poll_until(cx, |watcher| watcher.next_event(clock::now())));
-        self.is_terminated = item.is_err() && self.watcher.has_ended();
+        self.is_terminated = item.is_err() && self.watcher.error().is_some();
         Poll::Ready(Some(item.map(detach_event)))
     }
 
@@ -189,16 +195,26 @@ impl<M: Mode> Watch<M> {
             }
             while let Some((shard, call)) = self.watcher.next_poll() {
                 let calls = calls.clone();
-                let poll = async move { (shard, results::query(calls.submit(call).await)) };
-                self.polls.push(Box::pin(poll));
+                let pause = Options::within(RETRY_DELAY).call(Command::Sleep);
+                self.polls.push(Box::pin(async move {
+                    let reply = results::query(calls.submit(call).await);
+                    if reply.is_err() {
+                        let _always_times_out = calls.submit(pause).await;
+                    }
+                    (shard, reply)
+                }));
             }
+            let was_behind = self.is_behind();
             let mut has_replies = false;
             while let Poll::Ready(Some((shard, reply))) = self.polls.poll_next_unpin(cx) {
                 self.watcher.on_reply(shard, reply);
                 has_replies = true;
             }
-            if !has_replies {
-                return Poll::Pending;
+            match self.watcher.outage() {
+                _ if !has_replies => return Poll::Pending,
+                Some(cause) if !was_behind => tracing::warn!("a watch is behind, and goes on by itself: {cause}"),
+                None if was_behind && self.watcher.error().is_none() => tracing::info!("a watch is no longer behind"),
+                _ => {}
             }
         }
     }

@@ -93,13 +93,7 @@ impl Watcher {
     ) -> Result<(), Error> {
         let mut watch = self.client.watch(self.range.clone()).resume(cursor).await?;
         while !is_done(&self.versions) {
-            let batch = match watch.next_batch().await {
-                Err(error) if error.advice() == Advice::Retry => {
-                    sleep(RETRY_DELAY).await;
-                    continue;
-                }
-                batch => batch?,
-            };
+            let batch = watch.next_batch().await?;
             for event in &batch.events {
                 self.history.record_event(&event.key, event.value.as_deref(), event.version, Instant::now());
                 let highest = self.versions.entry(String::from_utf8_lossy(&event.key).into_owned()).or_default();

@@ -260,8 +260,9 @@ pub async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> Result<Hello, 
         match Hello::decode(&bytes) {
             _ if bytes.starts_with(&REQUIRED_ALERT[..2]) => {
                 return Err(DialError::Tls(
-                    "the node accepts only TLS; pass a credential with --credential-file or RINGKV_CREDENTIAL_FILE. \
-                     Another node needs --tls instead, and `kvctl cluster init` needs --data-dir or --tls-dir"
+                    "the node accepts only TLS; end the URL with `?credential_file=FILE`, or give kvctl \
+                     --credential-file. Another node needs --tls instead, and `kvctl cluster init` needs --data-dir \
+                     or --tls-dir"
                         .to_owned(),
                 ));
             }

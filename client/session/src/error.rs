@@ -313,10 +313,13 @@ impl Failure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
-    /// The name does not resolve, the other side uses another protocol or version, or the seeds belong to different
-    /// clusters. Holds the explanation.
+    /// The other side uses another protocol, version or certificate, or the seeds belong to different clusters. Holds
+    /// the explanation.
     #[error("{0}")]
     Unusable(Arc<str>),
+    /// The name does not resolve. Holds the explanation.
+    #[error("{0}")]
+    Unresolved(Arc<str>),
     /// The connection was refused or has ended. Holds the explanation.
     #[error("{0}")]
     Io(Arc<str>),

@@ -58,7 +58,7 @@ use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::entry::OpKind;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{NodeId, Now};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader, decode_read_reply};
 use ringkv_wire::msg::query::QueryReply;
@@ -90,6 +90,8 @@ pub struct Actions {
     pub close: Vec<ConnKey>,
     /// Completed calls and their results.
     pub done: Vec<(CallId, Completion)>,
+    /// The nodes to which a connection has failed since the last poll, for the log. Each poll replaces this list.
+    pub failed: Vec<(NodeId, Address, ConnectionError)>,
 }
 
 /// One client's session with a cluster. See the [crate documentation](crate) for how to drive it.

@@ -6,6 +6,9 @@
 //! 1. It submits each call of [`Watcher::next_poll`] to the session.
 //! 2. It passes each result to [`Watcher::on_reply`].
 //! 3. It takes the output with [`Watcher::next_batch`] or [`Watcher::next_event`].
+//!
+//! A started watcher repeats a poll that has failed in an outage, and is [behind](Watcher::outage) until it succeeds.
+//! Such a poll may fail at once, so the driver delays each error by [`RETRY_DELAY`].
 
 mod cursor;
 
@@ -32,6 +35,8 @@ use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+/// The time for which a driver holds back the error of a poll.
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A watcher without events reports a moved cursor this many times per retention.
 const PROGRESS_REPORTS_PER_RETENTION: u64 = 4;
 
@@ -68,7 +73,7 @@ impl Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Batch {
-    /// The events, in version order within each shard. The list is empty if the batch only renews the cursor.
+    /// The events, in version order within each shard. The list is empty if the batch has no new writes.
     pub events: Vec<Event>,
     /// The position after the events. Save it once they are handled.
     pub cursor: Cursor,
@@ -92,8 +97,12 @@ pub struct Watcher {
     due: Vec<usize>,
     /// The indexes of the shards whose events may be taken, in the order of arrival.
     ready: VecDeque<usize>,
-    /// An error that the application has not taken, or one that has ended the watch.
+    /// The error that has ended the watch or its start.
     error: Option<Error>,
+    /// The errors of the shards whose last poll has failed in an outage.
+    failures: BTreeMap<ShardId, Error>,
+    /// Whether there were failures at the time of the last batch.
+    was_behind: bool,
     retention_ms: u64,
     /// Whether the cursor has moved since the last batch.
     has_moved: bool,
@@ -170,6 +179,8 @@ impl Watcher {
             due: (0..ids.len()).collect(),
             ready: VecDeque::new(),
             error: None,
+            failures: BTreeMap::new(),
+            was_behind: false,
             retention_ms: 0,
             has_moved: false,
             reported_ns: None,
@@ -204,9 +215,9 @@ impl Watcher {
         self.starting == 0
     }
 
-    /// Returns whether an error has ended the watch, and all events before it were taken.
-    pub fn has_ended(&self) -> bool {
-        self.ready.is_empty() && self.error.as_ref().is_some_and(is_final)
+    /// Returns the error of a shard that has not answered its last poll, and whose writes may therefore be missing.
+    pub fn outage(&self) -> Option<&Error> {
+        self.failures.values().next()
     }
 
     /// Returns the position after the events that were taken. It has a meaning only once the watcher is started.
@@ -223,8 +234,8 @@ impl Watcher {
         shard.is_polling = true;
         let (since_epoch, from) = shard.received.map_or((0, 0), |at| (self.cursor.since_epoch, at.record));
         let mut payload = Vec::new();
-        PollRequest { since_epoch, from, may_wait: shard.events.is_empty(), range: self.range.clone() }
-            .encode(&mut payload);
+        let may_wait = shard.events.is_empty() && !self.failures.contains_key(&shard.id);
+        PollRequest { since_epoch, from, may_wait, range: self.range.clone() }.encode(&mut payload);
         let shard = shard.id;
         let keyspace = self.cursor.keyspace;
         let call =
@@ -247,6 +258,7 @@ impl Watcher {
         if !std::mem::take(&mut self.shards[at].is_polling) {
             return;
         }
+        self.failures.remove(&shard);
         if reply.as_ref().is_ok_and(|reply| reply.payload.is_empty()) && !self.ring.children(shard).is_empty() {
             return self.on_split(at);
         }
@@ -261,8 +273,10 @@ impl Watcher {
             });
         if let Err(error) = result {
             self.due.push(at);
-            if !self.error.as_ref().is_some_and(is_final) {
-                self.error = Some(error);
+            if self.is_started() && !is_final(&error) {
+                self.failures.insert(shard, error);
+            } else {
+                self.error.get_or_insert(error);
             }
         }
     }
@@ -333,17 +347,15 @@ impl Watcher {
         self.due.push(at);
     }
 
-    /// Returns the error to report, if any.
-    ///
-    /// An error that a retry may cure is returned once, and the watcher then goes on without a gap. Any other error is
-    /// returned after the events that arrived before it, and from then on by every call.
-    pub fn take_error(&mut self) -> Option<Error> {
-        if self.has_ended() { self.error.clone() } else { self.error.take_if(|error| !is_final(error)) }
+    /// Returns the error that has ended the watch, once all events before it were taken. Any failed poll ends a watch
+    /// that has not started.
+    pub fn error(&self) -> Option<Error> {
+        self.error.clone().filter(|_| self.ready.is_empty())
     }
 
-    /// Returns the next event or [error](Watcher::take_error), or `None` if the driver must wait for a reply.
+    /// Returns the next event or [error](Watcher::error), or `None` if the driver must wait for a reply.
     pub fn next_event(&mut self, now: Now) -> Option<Result<Event, Error>> {
-        if let Some(error) = self.take_error() {
+        if let Some(error) = self.error() {
             return Some(Err(error));
         }
         let at = *self.ready.front()?;
@@ -357,20 +369,23 @@ impl Watcher {
         Some(Ok(event.take(now)))
     }
 
-    /// Returns all events that have arrived or an [error](Watcher::take_error), or `None` if the driver must wait for a
+    /// Returns all events that have arrived or an [error](Watcher::error), or `None` if the driver must wait for a
     /// reply.
     ///
     /// Writes to other keys move the cursor too. After a quarter of the retention with only such writes, the result is
-    /// an empty batch, so that the application's saved cursor stays within the retention.
+    /// an empty batch, so that the application's saved cursor stays within the retention. A batch also
+    /// reports the start and the end of an [outage](Watcher::outage).
     pub fn next_batch(&mut self, now: Now) -> Option<Result<Batch, Error>> {
-        if let Some(error) = self.take_error() {
+        if let Some(error) = self.error() {
             return Some(Err(error));
         }
         let quiet_ms = now.boot_ns.saturating_sub(*self.reported_ns.get_or_insert(now.boot_ns)) / 1_000_000;
         let is_progress_due = self.has_moved && quiet_ms >= self.retention_ms / PROGRESS_REPORTS_PER_RETENTION;
-        if self.ready.is_empty() && !is_progress_due {
+        let is_behind = self.outage().is_some();
+        if self.ready.is_empty() && !is_progress_due && is_behind == self.was_behind {
             return None;
         }
+        self.was_behind = is_behind;
         let mut events = Vec::new();
         while let Some(at) = self.ready.pop_front() {
             events.extend(self.shards[at].events.drain(..).flatten().map(|event| event.take(now)));
@@ -384,7 +399,8 @@ impl Watcher {
 
 /// Returns whether `error` ends a watch.
 fn is_final(error: &Error) -> bool {
-    error.advice() != Advice::Retry || matches!(error, Error::Closed { .. })
+    let is_cluster_replaced = error.failure().is_some_and(|failure| failure.is_cluster_replaced);
+    is_cluster_replaced || error.advice() != Advice::Retry || matches!(error, Error::Closed { .. })
 }
 
 fn decode_events(shard: ShardId, encoded: &Bytes) -> Result<Vec<Event>, WireError> {

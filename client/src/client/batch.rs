@@ -82,7 +82,9 @@ impl<T> std::error::Error for BatchError<T> {}
 
 /// Combines the results of a batch, in which a successful key has the outcome `success`.
 pub(crate) fn combine<T>(results: Vec<Result<T>>, success: Outcome) -> Result<Vec<T>, BatchError<T>> {
-    let Some(first) = results.iter().find_map(|result| result.as_ref().err()) else {
+    let errors = results.iter().filter_map(|result| result.as_ref().err());
+    // The error of an applied write says not to repeat the call, and would hide the keys that were not written.
+    let Some(first) = errors.min_by_key(|error| error.outcome() == Outcome::Applied) else {
         return Ok(results.into_iter().collect::<Result<_>>()?);
     };
     let mut outcomes = results.iter().map(|result| result.as_ref().err().map_or(success, Error::outcome));

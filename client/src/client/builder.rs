@@ -203,7 +203,7 @@ impl Builder {
     pub(crate) async fn open(&self, mode: Async) -> Result<(Client, Arc<ClusterMap>), Error> {
         let mut client = Client { mode, keyspace: FIRST_KEYSPACE, lazy: None };
         let limit = TimeLimit::start(self.connect_timeout.unwrap_or(CONNECT_TIMEOUT));
-        let map = client.map_within(Command::Map, limit).await.map_err(classify)?;
+        let map = client.map_within(Command::Map, limit).await.map_err(|error| classify(error, false))?;
         client.keyspace = default_keyspace(&map);
         match &self.keyspace {
             Some(name) => Ok((client.find(name, limit, |_| true).await?, map)),
@@ -239,14 +239,19 @@ fn default_keyspace(map: &ClusterMap) -> KeyspaceId {
     map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id)
 }
 
-/// Turns the timeout of a connect into a more specific error, if the seeds are not merely down, slow or busy.
-fn classify(error: Error) -> Error {
+/// Turns the timeout of a connect into a more specific error, if the seeds are not merely down, slow or busy. A lazy
+/// client may start before the names of its seeds resolve.
+fn classify(error: Error, is_lazy: bool) -> Error {
     let Some(failure) = error.failure().filter(|failure| !failure.unreachable.is_empty()) else { return error };
     let mut reasons = failure.unreachable.iter().map(|(_, reason)| reason);
     if reasons.clone().any(|reason| *reason == ConnectionError::Rejected(HandshakeStatus::NoCluster)) {
         return Detail::NoCluster(failure.describe_unreachable()).into();
     }
-    if reasons.all(|reason| matches!(reason, ConnectionError::Unusable(_))) {
+    let is_permanent = |reason: &ConnectionError| match reason {
+        ConnectionError::Unresolved(_) => !is_lazy,
+        reason => matches!(reason, ConnectionError::Unusable(_)),
+    };
+    if reasons.all(is_permanent) {
         return Detail::Seed(failure.describe_unreachable()).into();
     }
     error

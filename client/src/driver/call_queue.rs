@@ -88,7 +88,7 @@ struct CallQueue {
     state: Mutex<QueueState>,
     /// True if `QueueState::abandoned` may be non-empty. The driver checks this without taking the lock.
     any_abandoned: AtomicBool,
-    names: Arc<KeyspaceNames>,
+    shared: Arc<super::Shared>,
     admission: Admission,
     /// The driver's runtime.
     runtime: OnceLock<Handle>,
@@ -360,7 +360,7 @@ impl CallSender {
     /// Returns whether both queues lead to one cluster. Each must have returned a map, or have a configured cluster.
     pub(crate) fn has_cluster_of(&self, other: &CallSender) -> Result<bool, Error> {
         let cluster = |queue: &CallQueue| match queue.process.is_current() {
-            true => Ok(queue.names.cluster().unwrap_or(queue.config.cluster)),
+            true => Ok(queue.shared.names.cluster().unwrap_or(queue.config.cluster)),
             false => Err(Error::Forked { outcome: Outcome::NotApplied }),
         };
         Ok(Arc::ptr_eq(&self.0, &other.0) || cluster(&self.0.0)? == cluster(&other.0.0)?)
@@ -368,7 +368,12 @@ impl CallSender {
 
     /// Returns whether this queue's map is recent enough for `keyspace`, which `other` has looked up.
     pub(crate) fn knows_keyspace_of(&self, other: &CallSender, keyspace: ringkv_session::KeyspaceId) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0.0.names.covers(keyspace)
+        Arc::ptr_eq(&self.0, &other.0) || self.0.0.shared.names.covers(keyspace)
+    }
+
+    /// Returns what the client has lost.
+    pub(crate) fn outages(&self) -> &super::Outages {
+        &self.0.0.shared.outages
     }
 
     /// Returns the settings with which the session was created, without its client ID.
@@ -397,7 +402,7 @@ impl CallSlot<'_> {
             return Poll::Ready(Interrupted { reason: Reason::Forked, maybe_sent: false });
         }
         if tracing::level_enabled!(tracing::Level::DEBUG) {
-            self.span = call.open_span(&self.queue.names);
+            self.span = call.open_span(&self.queue.shared.names);
         }
         match self.queue.submit(call, cx.waker().clone()) {
             Ok(slot) => {
@@ -441,7 +446,7 @@ impl CallSlot<'_> {
             SlotState::Interrupted(interrupted) => Err(interrupted),
             _ => Err(ended),
         };
-        self.queue.names.learn(&reply);
+        self.queue.shared.names.learn(&reply);
         if let Some(span) = self.span.take() {
             span.finish(&reply);
         }
@@ -503,7 +508,7 @@ pub(crate) fn channel(
     config: SessionConfig,
     credential: Option<Credential>,
     watchdog: Option<Watchdog>,
-    names: Arc<KeyspaceNames>,
+    shared: Arc<super::Shared>,
     readers: Option<Readers>,
     leases: Option<LeaseDriver>,
 ) -> (CallSender, CallReceiver) {
@@ -517,7 +522,7 @@ pub(crate) fn channel(
         watchdog,
         state,
         any_abandoned,
-        names,
+        shared,
         admission: Admission::default(),
         runtime: OnceLock::new(),
     });

@@ -56,4 +56,9 @@ impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Transaction<M>> {
     pub fn put_with_ttl(&self, key: impl IntoBytes, value: impl Borrow<T>, ttl: Duration) -> Result<()> {
         Self::encode(value).map(|value| self.raw.put_with_ttl(key, value, ttl))
     }
+
+    /// Like `put`, but the key keeps its TTL.
+    pub fn put_keep_ttl(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
+        Self::encode(value).map(|value| self.raw.put_keep_ttl(key, value))
+    }
 }

@@ -207,3 +207,15 @@ fn small_values_do_not_hold_the_buffers_of_large_ones() {
         Ok(())
     });
 }
+
+#[test]
+fn lock_without_a_wait_tries_once() {
+    with_client(async |kv| {
+        let lock = kv.lock("lock", HOUR).timeout(Duration::ZERO).await?;
+        assert_eq!(
+            crate::kind(kv.lock("lock", HOUR).timeout(Duration::ZERO).await),
+            Some(ringkv::ErrorKind::Contended)
+        );
+        Ok(lock.release().await?)
+    });
+}

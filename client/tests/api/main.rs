@@ -5,6 +5,7 @@ mod errors;
 mod eventual;
 mod isolation;
 mod lazy;
+mod outage;
 mod settings;
 mod snapshot;
 mod typed;

@@ -1,4 +1,4 @@
-//! The client's statistics and spans.
+//! The client's statistics, spans and log.
 
 use crate::fake::Behavior;
 use ringkv::internal::ErrorExt;
@@ -9,12 +9,14 @@ use std::fmt::{Debug, Write};
 use std::sync::Once;
 use std::time::Duration;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Instrument, Metadata, Subscriber, field::Field};
+use tracing::{Event, Instrument, Level, Metadata, Subscriber, field::Field};
 
 thread_local! {
     /// The spans of this thread as `parent>name field=value ...`, each with its name. An ID is the position plus 1.
     static SPANS: RefCell<Vec<(&'static str, String)>> = const { RefCell::new(Vec::new()) };
     static ENTERED: RefCell<Vec<Id>> = const { RefCell::new(Vec::new()) };
+    /// The events of this thread as `LEVEL message=text`.
+    static LINES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
 /// A global subscriber that keeps each thread's spans apart. With scoped subscribers, a test on another thread could
@@ -31,7 +33,7 @@ fn field_writer(text: &mut String) -> impl FnMut(&Field, &dyn Debug) {
 
 impl Subscriber for Recorder {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_span()
+        metadata.is_span() || *metadata.level() <= Level::INFO
     }
 
     fn new_span(&self, attributes: &Attributes<'_>) -> Id {
@@ -54,7 +56,11 @@ impl Subscriber for Recorder {
 
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
-    fn event(&self, _: &Event<'_>) {}
+    fn event(&self, event: &Event<'_>) {
+        let mut text = event.metadata().level().to_string();
+        event.record(&mut field_writer(&mut text));
+        LINES.with_borrow_mut(|lines| lines.push(text));
+    }
 
     fn enter(&self, id: &Id) {
         ENTERED.with_borrow_mut(|entered| entered.push(id.clone()));
@@ -142,4 +148,26 @@ async fn statistics_count_calls_errors_reconnects_and_pending_calls() {
     client.stats().await.expect("stats");
     let stats = client.stats().await.expect("stats");
     assert_eq!((stats.queues.calls, stats.calls.cancelled), (0, 1));
+}
+
+#[tokio::test]
+async fn node_that_hangs_has_one_warning_and_one_line_for_its_return() {
+    let (fake, client) = crate::connected().await;
+    client.put("key", "1").await.expect("put");
+    assert_eq!(LINES.take(), [""; 0]);
+
+    fake.set_behavior(|_| Behavior::Ignore);
+    while LINES.with_borrow(Vec::is_empty) {
+        client.get("key").timeout(Duration::from_millis(500)).await.expect_err("no store replies");
+        assert!(client.stats().await.expect("stats").lost < 20, "the log is silent");
+    }
+    fake.set_behavior(|_| Behavior::Normal);
+    client.get("key").await.expect("get");
+
+    let lines = LINES.take();
+    let node = lines[0].strip_prefix("WARN message=lost ").and_then(|text| text.split(": ").next());
+    let node = node.expect("the first line is a warning");
+    let of_node = Vec::from_iter(lines.iter().filter(|line| line.contains(node)));
+    assert_eq!(*of_node[1], format!("INFO message={node} is back"), "{lines:?}");
+    assert!(lines[0].contains("timed out"), "{lines:?}");
 }

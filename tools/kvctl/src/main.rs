@@ -269,11 +269,13 @@ impl Command {
 }
 
 fn main() -> ExitCode {
-    let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Error);
     ringkv_process::raise_open_files_limit();
     // The first pass refuses secrets, and handles the options that need no command.
     let _: Cli = arguments::parse();
     let command = cli::parse(std::env::args_os().skip(1)).unwrap_or_else(|error| arguments::exit(&error));
+    // Other commands end with their error, while a watch outlasts an outage.
+    let level = if matches!(command, Command::Watch(_)) { log::Level::Info } else { log::Level::Error };
+    let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), level);
     let threads = if let Command::Backup(group) = &command { group.command.threads() } else { 2 };
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build() {
         Ok(runtime) => runtime,

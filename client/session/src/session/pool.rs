@@ -48,9 +48,11 @@ impl Conns {
     }
 
     /// Records why a connection is about to be removed.
-    pub(super) fn record_error(&self, calls: &mut CallTable, key: ConnKey, error: ConnectionError) {
+    pub(super) fn record_error(&mut self, calls: &mut CallTable, key: ConnKey, error: ConnectionError) {
         if let Some(conn) = self.table.get(&key).filter(|conn| conn.open || !self.is_spare(&conn.dialed)) {
+            let failure = conn.store.map(|store| (store.node, conn.dialed.address.clone(), error.clone()));
             calls.diagnosis.on_error(conn.dialed.clone(), error);
+            self.actions.failed.extend(failure);
         }
     }
 
@@ -139,6 +141,8 @@ impl Conns {
         out.connect.append(&mut self.actions.connect);
         out.send.append(&mut self.actions.send);
         out.close.append(&mut self.actions.close);
+        out.failed.clear();
+        out.failed.append(&mut self.actions.failed);
     }
 }
 

@@ -110,8 +110,10 @@ fn command_is_held_back_until_it_is_whole_and_an_outage_loses_nothing() {
     let (shard, _) = watcher.next_poll().unwrap();
     let outage = Error::Deadline(Box::new(Failure::new(Outcome::NotApplied, Cause::TimedOut)));
     watcher.on_reply(shard, Err(outage.clone()));
-    assert_eq!(versions_at(&mut watcher, 0), Some(Err(outage)));
+    assert_eq!((versions_at(&mut watcher, 0), watcher.outage()), (Some(Ok(vec![])), Some(&outage)));
+    assert_eq!(versions_at(&mut watcher, 0), None);
     assert_eq!(answer(&mut watcher, changes(2, 7, false, &[1])), (2, 6));
+    assert_eq!(watcher.outage(), None);
     assert_eq!(versions_at(&mut watcher, 0), Some(Ok(vec![1, 1])));
 }
 

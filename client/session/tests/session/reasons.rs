@@ -33,7 +33,7 @@ fn message(mut w: World, command: Command, answer: &ConnectionError) -> String {
 fn connection_errors_are_reported_with_their_address() {
     for (answer, reason) in [
         (ConnectionError::Io("Connection refused".into()), "Connection refused"),
-        (ConnectionError::Unusable("cannot resolve the name".into()), "cannot resolve the name"),
+        (ConnectionError::Unresolved("cannot resolve the name".into()), "cannot resolve the name"),
         (ConnectionError::TimedOut, "timed out"),
         (ConnectionError::Rejected(HandshakeStatus::Busy), "the node has too many clients"),
         (ConnectionError::Rejected(HandshakeStatus::WrongCluster), "the node belongs to another cluster"),

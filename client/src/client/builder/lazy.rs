@@ -3,7 +3,7 @@
 //! A task replaces its lazy client with an ordinary one before it starts, and a request waits for the lookup before it
 //! is submitted. Each waiting call runs its own lookup, so none depends on another's future or timeout.
 
-use super::default_keyspace;
+use super::{classify, default_keyspace};
 use crate::eventual::Resolve;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::{Builder, Client, Result};
@@ -87,7 +87,7 @@ impl<M: Mode> Client<M> {
     pub(crate) async fn look_up(&self, options: &mut Options) -> Result<Self> {
         if let Some(lazy) = self.lazy.as_ref().filter(|lazy| lazy.id.get().is_none()) {
             let limit = self.time_limit(*options)?;
-            let map = self.map_within(Command::Map, limit).await?;
+            let map = self.map_within(Command::Map, limit).await.map_err(|error| classify(error, true))?;
             let id = match &lazy.name {
                 Some(name) => self.find(name, limit, |info| has_type(info, lazy.resolve)).await?.keyspace,
                 None => default_keyspace(&map),

@@ -70,6 +70,11 @@ impl<T: Send, M: Mode> TypedWatch<T, M> {
         if self.held.is_empty() { self.raw.cursor() } else { self.before_held.clone() }
     }
 
+    /// Like [`Watch::is_behind`].
+    pub fn is_behind(&self) -> bool {
+        self.raw.is_behind()
+    }
+
     pub(crate) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Event<T>>>> {
         match self.held.pop_front() {
             Some(event) => Poll::Ready(Some(event)),

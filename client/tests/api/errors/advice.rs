@@ -46,3 +46,14 @@ fn client_of_a_replaced_cluster_is_told_to_reconnect() -> TestResult {
     assert_eq!(advices.find(|advice| *advice != Advice::Retry), Some(Advice::Reconnect));
     Ok(())
 }
+
+#[test]
+fn lazy_client_without_a_credential_is_not_told_to_retry() -> TestResult {
+    let cluster = TestCluster::start_secured(1)?;
+    let kv = ringkv::Client::builder().seeds(cluster.seeds()).connect_lazy_blocking()?;
+    let errors = std::iter::repeat_with(|| kv.get("k").timeout(Duration::from_millis(200)).wait().unwrap_err());
+    let error = errors.take(25).find(|error| error.advice() != Advice::Retry).ok_or("each advice is to retry")?;
+    assert_eq!(error.advice(), Advice::FixRequest);
+    assert!(error.to_string().contains("?credential_file="), "{error}");
+    Ok(())
+}

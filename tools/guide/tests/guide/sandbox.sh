@@ -33,13 +33,17 @@ start_node() {
     retry kvctl status
 }
 
+# start_member NUMBER: starts a node of the next function's cluster.
+start_member() {
+    kvnode --name db$1 --listen 127.0.0.1:740$1 --data-dir data/$1 --stores 2 --cores 1 --pin none \
+        --seeds $RINGKV_SEEDS 2>>db$1.log &
+    members[$1]=$!
+}
+
 # start_cluster: founds the cluster of docs/operate/cluster.md.
 start_cluster() {
     export RINGKV_SEEDS=127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
-    for i in 1 2 3; do
-        kvnode --name db$i --listen 127.0.0.1:740$i --data-dir data/$i --stores 2 --cores 1 --pin none \
-            --seeds $RINGKV_SEEDS 2>db$i.log &
-    done
+    for i in 1 2 3; do start_member $i; done
     kvctl cluster init --nodes 3
     retry kvctl status
 }
@@ -81,5 +85,5 @@ redis-cli() {
 }
 curl() { command curl --no-progress-meter --fail-with-body --retry 30 --retry-delay 1 --retry-connrefused "$@"; }
 
-export -f retry start_node start_cluster kill_node on stop_cluster until_ctrl_c redis-cli curl
+export -f retry start_node start_member start_cluster kill_node on stop_cluster until_ctrl_c redis-cli curl
 exec "$@"

@@ -93,6 +93,44 @@ impl Drop for Shell {
 }
 
 #[test]
+#[ignore = "run by .ci/long guide"]
+fn endless_examples_outlast_an_outage_and_a_rolling_restart() {
+    let [watcher, leader] = ["docs/use/watch.md", "docs/use/locks.md"].map(|path| {
+        let mut steps = page::steps(&crate::read(path)).into_iter();
+        let endless = steps.find(|step| step.kind == Kind::Rust && step.code.contains("\nloop {")).unwrap();
+        format!("guide-example {path}:{}", endless.line)
+    });
+    // The hidden code of the examples ends them, with success, once they have seen the last writes.
+    let script = format!(
+        r#"```sh
+start_cluster
+kvctl keyspace alter default --watch 1h
+{watcher} >cursors & watcher=$!
+{leader} >tokens & leader=$!
+retry test -s cursors -a -s tokens
+kill -STOP "${{members[@]}}"
+sleep 30
+kill -CONT "${{members[@]}}"
+for i in 1 2 3; do
+    retry kvctl node can-stop db$i
+    kill "${{members[i]}}"
+    wait "${{members[i]}}"
+    start_member $i
+    retry kvctl status
+done
+kill -0 $watcher $leader
+kvctl put job/1 queued
+kvctl put stop now
+wait $watcher
+wait $leader
+test "$(wc -l <tokens)" -ge 2
+sort --check --numeric-sort --unique tokens
+```"#
+    );
+    run("outage", &script).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn canary_wrong_pages_fail() {
     let good = "<!-- run: word=a -->\n```console\n$ echo $word; false\na\n```\n<!-- not run: b -->\n```sh\nfalse\n```";
     if !run("canary", good).unwrap() {

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::TryStreamExt;
 use ringkv::internal::{Detail, ErrorExt};
 use ringkv::watch::{Cursor, Event, Watch};
-use ringkv::{Advice, Client, Error, ErrorKind, KeyRange, Part};
+use ringkv::{Client, Error, ErrorKind, KeyRange, Part};
 use ringkv_process::errln;
 use ringkv_wire::limits::KEY_BYTES_MAX;
 use serde_json::{Value, json};
@@ -22,8 +22,6 @@ use crate::data::scan::Bounds;
 
 /// Exit code of a watch whose next changes are no longer kept.
 const EXIT_COMPACTED: u8 = 7;
-/// The pause after an error that a retry may cure.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
@@ -98,20 +96,11 @@ async fn follow(watch: &mut Watch, limit: Option<u64>) -> Result<(), Error> {
     while limit.is_none_or(|limit| printed < limit) {
         // A batch could pass the limit, and its cursor would then skip the rest.
         let events = match limit {
-            None => watch.next_batch().await.map(|batch| batch.events),
-            Some(_) => watch.try_next().await.map(Vec::from_iter),
+            None => watch.next_batch().await?.events,
+            Some(_) => Vec::from_iter(watch.try_next().await?),
         };
-        match events {
-            Ok(events) => {
-                print(&events, &watch.cursor());
-                printed += events.len() as u64;
-            }
-            Err(error) if error.advice() == Advice::Retry => {
-                errln!("kvctl: {error}; the watch goes on");
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            Err(error) => return Err(error),
-        }
+        print(&events, &watch.cursor());
+        printed += events.len() as u64;
     }
     Ok(())
 }

@@ -13,8 +13,8 @@ use crate::world::rng::SimRng;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use ringkv_session::watch::{Cursor, Watcher};
-use ringkv_session::{Call, Command, Completion, Error, QueryReply, ReadLevel};
+use ringkv_session::watch::{Cursor, RETRY_DELAY, Watcher};
+use ringkv_session::{Advice, Call, Command, Completion, Error, QueryReply, ReadLevel};
 use ringkv_shard::host::{Host, HostExt};
 use ringkv_wire::command::{self, Action, Step, TtlChange};
 use ringkv_wire::ids::ShardId;
@@ -213,6 +213,7 @@ impl Subscription<'_> {
                 ledger.on_established(&checker.model());
                 saved.replace(Some((watcher.cursor().clone(), ledger.clone())));
             }
+            has_failed |= watcher.outage().is_some();
             // A single event can leave the cursor inside a reply or a command.
             let takes_one = self.misbehaves(8);
             let output = match takes_one {
@@ -226,11 +227,9 @@ impl Subscription<'_> {
                     let (shard, result) = polls.next().await.ok_or("has a watch without polls or output")?;
                     watcher.on_reply(shard, result);
                 }
-                Some(Err(error)) if watcher.has_ended() => return self.on_end(&ledger, &error),
-                Some(Err(_)) => {
-                    has_failed = true;
-                    self.sleep_ms(RETRY_MS).await;
-                }
+                // The application starts another watch.
+                Some(Err(error)) if !watcher.is_started() && error.advice() == Advice::Retry => return Ok(()),
+                Some(Err(error)) => return self.on_end(&ledger, &error),
                 Some(Ok((events, cursor))) => {
                     let number = self.caller.number;
                     let count = events.len();
@@ -267,6 +266,9 @@ impl Subscription<'_> {
                 let Completion::Query(result) = client.submit(call).await else {
                     unreachable!("a query must complete with its own result")
                 };
+                if result.is_err() {
+                    client.host().exec().sleep(RETRY_DELAY.as_nanos() as u64).await;
+                }
                 result.iter().for_each(|reply| times.on_reply(shard, sent_ns, reply.payload.clone()));
                 (shard, result.map(|reply| *reply))
             }));

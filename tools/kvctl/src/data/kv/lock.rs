@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use ringkv::internal::Detail;
 use ringkv::{Client, Error, ErrorKind, Lock};
 use ringkv_process::errln;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
@@ -179,8 +178,7 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock, Error> {
-    let try_once =
-        async { client.try_lock(&args.key.key, args.ttl).await?.ok_or_else(|| Error::from(Detail::LockHeld)) };
+    let try_once = client.lock(&args.key.key, args.ttl).timeout(Duration::ZERO);
     if args.wait == Some(Duration::ZERO) {
         return try_once.await;
     }

@@ -37,6 +37,7 @@ async fn poll_all(client: &Client, watcher: &mut Watcher) {
 async fn next_batch(client: &Client, watcher: &mut Watcher) -> Result<Batch, Error> {
     loop {
         match watcher.next_batch(client.host().now()) {
+            Some(_) if let Some(cause) = watcher.outage() => return Err(cause.clone()),
             Some(result) => return result,
             None => poll_all(client, watcher).await,
         }
@@ -48,7 +49,7 @@ pub fn start(harness: &Harness) -> Cursor {
     let mut watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).expect("a valid range");
     harness.run(async move {
         poll_all(&client, &mut watcher).await;
-        assert!(watcher.is_started(), "{:?}", watcher.take_error());
+        assert!(watcher.is_started(), "{:?}", watcher.error());
         watcher.cursor().clone()
     })
 }
