@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyByteArray, PyBytes, PyDelta, PyInt, PyMemoryView, PyString, PyTuple};
 use ringkv::{Bytes, IntoBytes, KeyRange};
@@ -16,9 +16,11 @@ pub fn wrong_type(object: &Bound<'_, PyAny>, expected: &str) -> PyErr {
     }
 }
 
-/// Returns a `ValueError` with the message of `error`.
+pyo3::import_exception!(ringkv._errors, InvalidInputError);
+
+/// Returns an `InvalidInputError` with the message of `error`.
 pub fn invalid(error: impl Display) -> PyErr {
-    PyValueError::new_err(error.to_string())
+    InvalidInputError::new_err(error.to_string())
 }
 
 /// Copies text as UTF-8, and bytes as they are. Returns `None` for other types.

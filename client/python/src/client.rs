@@ -1,18 +1,21 @@
 //! The connection, and the calls of a strong keyspace.
 
+use std::collections::BTreeMap;
 use std::convert::identity;
 use std::path::PathBuf;
 
 use pyo3::prelude::*;
 use ringkv::eventual::Resolve;
+use ringkv::internal::Detail;
 use ringkv::internal::binding::{self, Begin};
+use ringkv::stats::SessionStats;
 use ringkv::{Builder, Credential, IntoBytes, KeyRange, ReadLevel, blocking};
 
 use crate::arguments::{Key, MaybeTime, Range, Time, Value, invalid};
 use crate::call::{Call, none};
 use crate::error::exception;
 use crate::eventual::{Counter, Lww, Quorums, Set, Siblings};
-use crate::streams::{Scan, ScanOptions, Watch};
+use crate::streams::{RowFields, Scan, ScanOptions, Watch};
 use crate::transaction::{Lock, Runs};
 
 /// Applies `set` to a builder if its `option` is given.
@@ -26,6 +29,32 @@ pub fn with<B, T>(builder: B, option: Option<T>, set: impl FnOnce(B, T) -> B) ->
 /// Drops the version and the TTL of a read's result.
 pub fn bare(found: Option<ringkv::Value>) -> Option<ringkv::Bytes> {
     found.map(|found| found.value)
+}
+
+/// Returns the fields of Python's `Row` for the result of a read of `key`.
+pub fn found_row(key: ringkv::Bytes, found: Option<ringkv::Value>) -> Option<RowFields> {
+    found.map(|found| (key, found.value, found.version, found.ttl))
+}
+
+/// Returns the counters of `stats` by name.
+fn counters(stats: SessionStats) -> BTreeMap<String, u64> {
+    let calls = stats.calls;
+    let others = [
+        ("errors_applied", calls.errors.applied),
+        ("errors_not_applied", calls.errors.not_applied),
+        ("errors_unknown", calls.errors.unknown),
+        ("cancelled", calls.cancelled),
+        ("reads", calls.read_latency.count()),
+        ("read_latency_us", calls.read_latency.sum().as_micros() as u64),
+        ("writes", calls.write_latency.count()),
+        ("write_latency_us", calls.write_latency.sum().as_micros() as u64),
+        ("reconnects", stats.reconnects),
+        ("pending_calls", stats.queues.calls as u64),
+        ("pending_bytes", stats.queues.bytes as u64),
+    ];
+    let by_kind = calls.completed.iter().map(|(kind, count)| (format!("calls_{kind}"), count));
+    let named = others.into_iter().chain(stats.named());
+    named.map(|(name, count)| (name.replace("client_", ""), count)).chain(by_kind).collect()
 }
 
 /// Returns the builder for `url`, or for the environment. The keywords of `settings` override both.
@@ -72,7 +101,7 @@ impl Client {
         let get = async move {
             let key = key.into_bytes();
             let found = client.get(key.clone()).begin(timeout.0).await?;
-            Ok(found.map(|found| (key, found.value, found.version, found.ttl)))
+            Ok(found_row(key, found))
         };
         Call::new(&self.0, get, identity)
     }
@@ -120,6 +149,10 @@ impl Client {
 
     fn increment(&self, key: Key, amount: i64, ttl: MaybeTime, timeout: MaybeTime) -> Call {
         Call::new(&self.0, self.0.increment(key, amount).ttl(ttl.0).begin(timeout.0), identity)
+    }
+
+    fn append(&self, key: Key, suffix: Value, ttl: MaybeTime, timeout: MaybeTime) -> Call {
+        Call::new(&self.0, self.0.append(key, suffix).ttl(ttl.0).begin(timeout.0), identity)
     }
 
     fn expire(&self, key: Key, ttl: Time, timeout: MaybeTime) -> Call {
@@ -184,7 +217,7 @@ impl Client {
         let client = self.0.clone();
         let lock = async move {
             let lock = client.try_lock(key, ttl.0).begin(timeout.0).await?;
-            lock.map(|lock| Lock::new(&client, lock)).transpose()
+            Lock::new(&client, lock.ok_or(Detail::LockHeld)?)
         };
         Call::new(&self.0, lock, identity)
     }
@@ -224,6 +257,10 @@ impl Client {
 
     fn set_watch_retention(&self, name: &str, retention: MaybeTime) -> Call {
         Call::new(&self.0, self.0.set_watch_retention(name, retention.0).begin(None), none)
+    }
+
+    fn stats(&self) -> Call {
+        Call::new(&self.0, self.0.stats().begin(None), counters)
     }
 
     fn close(&self, timeout: MaybeTime) -> Call {

@@ -17,8 +17,8 @@ fn create<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>> {
     static BY_RUST_NAME: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
     let by_rust_name = BY_RUST_NAME.import(py, "ringkv._errors", "BY_RUST_NAME")?.as_any();
     let counterpart = |variant: &dyn Debug| by_rust_name.get_item(format!("{variant:?}"));
-    let message = error.to_string().replace("--credential-file or RINGKV_CREDENTIAL_FILE", "`credential_file=`");
-    let raised = counterpart(&error.kind())?.call1((message,))?;
+    let raised = counterpart(&error.kind())?.call1((error.to_string(),))?;
+    raised.setattr("completed_keys", error.completed_keys())?;
     raised.setattr("outcome", counterpart(&error.outcome())?)?;
     raised.setattr("advice", counterpart(&error.advice())?)?;
     if let Some(failed) = error.failed_condition() {

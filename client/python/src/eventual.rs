@@ -64,6 +64,15 @@ impl Lww {
         Call::new(&self.client, async move { handle.delete(key).begin(timeout.0).await }, none)
     }
 
+    fn ttl(&self, key: Key, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.ttl(key).begin(timeout.0).await }, ringkv::Ttl::remaining)
+    }
+
+    fn delete_many(&self, keys: Vec<Key>, timeout: MaybeTime) -> Call {
+        Call::batch(&self.client, self.handle.delete_many(keys).begin(timeout.0), none)
+    }
+
     fn get_many(&self, keys: Vec<Key>, timeout: MaybeTime) -> Call {
         Call::batch(&self.client, self.handle.get_many(keys).begin(timeout.0), identity)
     }

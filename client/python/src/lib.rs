@@ -17,6 +17,7 @@ mod call;
 mod client;
 mod error;
 mod eventual;
+mod log;
 mod streams;
 mod transaction;
 mod tuple;
@@ -24,7 +25,7 @@ mod tuple;
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
-    use crate::{call::Wakeups, client::connect, tuple::pack, tuple::unpack};
+    use crate::{call::Wakeups, client::connect, log::start_log, tuple::pack, tuple::unpack};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

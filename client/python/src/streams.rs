@@ -28,7 +28,7 @@ pub fn reserve<T>(state: &Arc<AsyncMutex<T>>) -> PyResult<OwnedMutexGuard<T>> {
 }
 
 /// The fields of Python's `Row`.
-type RowFields = (Bytes, Bytes, u64, Option<Duration>);
+pub type RowFields = (Bytes, Bytes, u64, Option<Duration>);
 
 pub fn row_fields(row: Row) -> RowFields {
     (row.key, row.value, row.version, row.ttl)
@@ -162,6 +162,10 @@ impl Watch {
             WatchState::Open(watch, _) => watch.cursor().to_string(),
             WatchState::Closed(cursor) => cursor.to_string(),
         }
+    }
+
+    fn is_behind(&self) -> bool {
+        matches!(&*locked(&self.state), WatchState::Open(watch, _) if watch.is_behind())
     }
 
     fn close(&self) {

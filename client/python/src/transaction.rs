@@ -10,14 +10,14 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, select};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use ringkv::ErrorKind;
 use ringkv::blocking::{self, Blocking};
 use ringkv::internal::binding::{self, Begin, HeldLock};
+use ringkv::{ErrorKind, IntoBytes};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 
 use crate::arguments::{Key, MaybeTime, Range, Value};
 use crate::call::{Call, locked, none};
-use crate::client::{Client, bare, with};
+use crate::client::{Client, bare, found_row, with};
 use crate::streams::{reserve, row_fields};
 
 type Handle = ringkv::transaction::Transaction<Blocking>;
@@ -98,6 +98,11 @@ impl Transaction {
         Ok(Call::new(&self.client, self.open()?.get(key).begin(None), bare))
     }
 
+    fn get_row(&self, key: Key) -> PyResult<Call> {
+        let key = key.into_bytes();
+        Ok(Call::new(&self.client, self.open()?.get(key.clone()).begin(None), |found| found_row(key, found)))
+    }
+
     fn get_many(&self, keys: Vec<Key>) -> PyResult<Call> {
         let batch = self.open()?.get_many(keys);
         Ok(Call::new(&self.client, batch.begin(None), |found| Vec::from_iter(found.into_iter().map(bare))))
@@ -109,9 +114,10 @@ impl Transaction {
         Ok(Call::new(&self.client, scan.begin(None), |rows| Vec::from_iter(rows.into_iter().map(row_fields))))
     }
 
-    fn put(&self, key: Key, value: Value, ttl: MaybeTime) -> PyResult<()> {
+    fn put(&self, key: Key, value: Value, ttl: MaybeTime, keep_ttl: bool) -> PyResult<()> {
         self.open().map(|handle| match ttl.0 {
             Some(ttl) => handle.put_with_ttl(key, value, ttl),
+            None if keep_ttl => handle.put_keep_ttl(key, value),
             None => handle.put(key, value),
         })
     }

@@ -2,9 +2,10 @@
 
 import json
 import os
+import signal
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,18 @@ def busiest_leader(cluster):
     [(name, leaders)] = Counter({node["name"]: node["leaders"] for node in nodes}).most_common(1)
     assert leaders > 0
     return name
+
+
+@contextmanager
+def silence(cluster):
+    for node in cluster.nodes.values():
+        node.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for node in cluster.nodes.values():
+            node.send_signal(signal.SIGCONT)
+        busiest_leader(cluster)
 
 
 @pytest.fixture(scope="session")

@@ -102,8 +102,11 @@ def test_transaction_spans_keyspaces(kv):
 def test_lock_is_renewed_excludes_others_and_reports_its_loss(kv, url):
     with pytest.raises(LookupError), kv.lock("lock", ttl=6) as first, ringkv.connect(url) as other:
         wait_until(lambda: other.get_row("lock").version > first.token)
-        with other.try_lock("lock", ttl=60) as lock:
-            assert lock is None
+        for block in [other.try_lock("lock", ttl=60), other.lock("lock", ttl=60, timeout=0)]:
+            with pytest.raises(ringkv.ContendedError), block:
+                pytest.fail("the block runs without the lock")
+        with other.lock("free", ttl=60, timeout=0):
+            pass
         raise LookupError
     assert not first.remaining
     with pytest.raises(ringkv.LockLostError), kv.try_lock("lock", ttl=60) as second:
@@ -162,6 +165,44 @@ def test_credential_turns_on_tls_and_limits_the_client(tmp_path):
             ringkv.connect(cluster.url, connect_timeout=5)
 
 
+def test_ttl_can_be_read_and_kept_by_each_kind_of_update(kv):
+    kv.put("key", "a", ttl=600)
+    version = kv.get_row("key").version
+
+    def extend(tx):
+        row = tx.get_row("key")
+        assert (row.version, tx.get_row("absent")) == (version, None)
+        assert row.ttl > timedelta(0)
+        tx.put("key", row.value + b"b", keep_ttl=True)
+
+    kv.transact(extend)
+    assert kv.append("key", "c") == 3
+    assert kv.update("key", lambda old: old + b"d") == b"abcd"
+    assert kv.get_row("key").ttl > timedelta(0)
+    assert kv.update("key", lambda old: None) is None
+    assert kv.get("key") is None
+    with pytest.raises(TypeError):
+        kv.transact(lambda tx: tx.put("key", 1, ttl=1, keep_ttl=True))
+
+    kv.create_keyspace("sessions", eventual="lww", exist_ok=True)
+    sessions = kv.lww("sessions")
+    sessions.put_many({"a": 1, "b": 2, "c": 3}, ttl=600)
+    assert sessions.ttl("a") > timedelta(0)
+    assert [(row.key, row.value) for row in sessions.scan(start="b", end="c", keys_only=True)] == [(b"b", b"")]
+    sessions.delete_many(["a", "b", "c"])
+    assert sessions.ttl("a") is None
+
+
+def test_stats_count_calls_and_errors(kv):
+    kv.get("key")
+    with pytest.raises(ringkv.Error) as failed:
+        kv.put_many({"key": 1, "": 2})
+    assert failed.value.completed_keys == 1
+    stats = kv.stats()
+    assert (stats["calls_get"], stats["errors_unknown"], stats["pending_calls"]) == (1, 0, 0)
+    assert stats["errors_not_applied"] == 1 and stats["read_latency_us"] > 0 and stats["retries"] >= 0
+
+
 def test_bad_arguments_raise_and_write_nothing(kv):
     nested = ()
     for _ in range(10_000):
@@ -206,6 +247,8 @@ def test_bad_arguments_raise_and_write_nothing(kv):
         for call in group:
             with pytest.raises(kind):
                 call()
+    with pytest.raises(ringkv.InvalidInputError):
+        kv.watch(cursor="nonsense")
     assert list(kv.scan(timeout=math.inf)) == []
 
 

@@ -43,7 +43,9 @@ def test_types_are_complete_and_reject_mistakes(examples):
     assert python(examples, "-m mypy.stubtest ringkv.aio ringkv._native").wait() == 0
 
 
-def test_application_sells_only_its_stock(examples):
+@pytest.fixture
+def shop(examples):
+    """Runs the page's application, and returns a function that sends it a request."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = python(examples, f"-m uvicorn shop:app --fd {listener.fileno()}", pass_fds=[listener.fileno()])
         address = listener.getsockname()
@@ -54,14 +56,16 @@ def test_application_sells_only_its_stock(examples):
         reply = connection.getresponse()
         return reply.status, json.load(reply)
 
-    try:
-        assert call("POST", "/stock/tea?count=1") == (200, 1)
-        assert call("POST", "/buy/tea?user=ada") == (200, 0)
-        assert call("POST", "/buy/tea?user=bob") == (409, {"detail": "sold out"})
-        assert call("GET", "/stock") == (200, {"tea": 0})
-    finally:
-        server.terminate()
-        server.wait()
+    yield call
+    server.terminate()
+    server.wait()
+
+
+def test_application_sells_only_its_stock(shop):
+    assert shop("POST", "/stock/tea?count=1") == (200, 1)
+    assert shop("POST", "/buy/tea?user=ada") == (200, 0)
+    assert shop("POST", "/buy/tea?user=bob") == (409, {"detail": "sold out"})
+    assert shop("GET", "/stock") == (200, {"tea": 0})
 
 
 def test_fixture_gives_each_test_an_empty_keyspace_whatever_the_environment(tmp_path, monkeypatch):

@@ -1,27 +1,15 @@
-"""Services that run for long: their locks end visibly, and they work under gevent."""
+"""Services that run for long: their failures are visible, their watches go on, and they work under gevent."""
 
 import asyncio
-import signal
+import logging
 import subprocess
 import sys
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import busiest_leader, wait_until
+from conftest import silence, wait_until
 
 import ringkv
-
-
-@contextmanager
-def silence(cluster):
-    for node in cluster.nodes.values():
-        node.send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for node in cluster.nodes.values():
-            node.send_signal(signal.SIGCONT)
-        busiest_leader(cluster)
 
 
 def test_async_block_ends_when_its_lock_is_lost(cluster, url):
@@ -63,6 +51,41 @@ def test_blocking_loop_ends_at_its_check(kv):
         wait_until(lambda: not lock.remaining)
         lock.check()
         pytest.fail("the check has passed without the lock")
+
+
+def test_outage_is_logged_once_and_the_watch_goes_on(cluster, url, kv, caplog):
+    def lines(level, word):
+        return [line for _, of_line, line in caplog.record_tuples if of_line == level and word in line]
+
+    caplog.set_level(logging.INFO, "ringkv")
+    hasty = ringkv.connect(url, timeout=1)
+    with ThreadPoolExecutor() as pool, hasty, hasty.watch("job/", timeout=60) as events:
+        reader = pool.submit(next, events)
+        with pytest.raises(ringkv.LockLostError), hasty.lock("chief", ttl=2, timeout=60), silence(cluster):
+            wait_until(lambda: reader.done() or all(lines(logging.WARNING, it) for it in ["node", "chief", "watch"]))
+            assert not reader.done() and events.is_behind
+        kv.put("job/1", "queued", timeout=60)
+        assert reader.result().key == b"job/1"
+        while events.is_behind:
+            assert events.next_batch() == []
+        with hasty.lock("chief", ttl=60, timeout=60):
+            wait_until(lambda: all(lines(logging.INFO, it) for it in ["is back", "chief", "watch"]))
+    assert len(lines(logging.WARNING, "lost the lock")) == len(lines(logging.INFO, "chief")) == 1
+
+
+def test_forked_child_has_its_own_log(url):
+    script = f"""
+import logging, os, threading, ringkv
+has_line = threading.Event()
+logging.getLogger("ringkv").addFilter(lambda record: "lost the lock" in record.getMessage() and has_line.set())
+kv = ringkv.connect({url!r})
+if (child := os.fork()) == 0:
+    with kv.lock("lock", 3):
+        kv.delete("lock")
+        os._exit(not has_line.wait(30))
+assert os.waitpid(child, 0)[1] == 0 and not has_line.is_set()
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
 
 
 def test_greenlets_run_while_others_wait_also_after_a_fork(url):

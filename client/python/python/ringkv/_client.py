@@ -8,9 +8,9 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, TypeVar
 
-from . import _native
+from . import _log, _native
 from ._errors import Advice, Error, LockLostError, Outcome
 from ._eventual import Counter, Lww, Set, Siblings
 from ._handle import Handle, T, ignore, key_list, pairs
@@ -20,6 +20,7 @@ from ._waiting import wait
 
 # The default of a condition. `None` would turn a compare-and-set on an absent key into a plain write.
 UNSET: Any = ...
+Changed = TypeVar("Changed", bound=Value | None)
 # Ctrl-C waits this long for a release or a close, as does the drop of a lock in Rust.
 CLEANUP_SECONDS = 2
 
@@ -57,6 +58,7 @@ def connect(
         TimeoutError: No seed has answered.
         AccessDeniedError, NoKeyspaceError: The cluster has refused the credential, or lacks the keyspace.
     """
+    _log.start()
     return Client(wait(_native.connect(url, lazy, locals())))
 
 
@@ -77,7 +79,7 @@ class Client(Handle):
 
     def get_row(self, key: Key, *, timeout: Time | None = None) -> Row | None:
         """Like `get`, but also returns the version and the TTL."""
-        return self._run(self._native.get_row(key, timeout), lambda fields: Row(*fields) if fields else None)
+        return self._run(self._native.get_row(key, timeout), to_row)
 
     def put(
         self,
@@ -126,6 +128,19 @@ class Client(Handle):
             InvalidDataError: The value is not decimal text, or the sum does not fit into a signed 64-bit integer.
         """
         return self._run(self._native.increment(key, amount, ttl, timeout))
+
+    def append(self, key: Key, suffix: Value, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
+        """Appends `suffix` to the value of `key`, and returns its length. `ttl` is that of `increment`."""
+        return self._run(self._native.append(key, suffix, ttl, timeout))
+
+    def update(self, key: Key, change: Callable[[bytes | None], Changed], *, timeout: Time | None = None) -> Changed:
+        """Replaces the value of `key` by `change(value)`, atomically, and returns the new one. The key keeps its TTL.
+
+            kv.update("greeting", lambda old: (old or b"") + b"!")
+
+        `None` means absent, in both directions. `change` may run several times, as in `transact`.
+        """
+        return self.transact(lambda tx: apply_change(tx, key, change(tx.get(key))), timeout=timeout)
 
     def expire(self, key: Key, ttl: Time, *, timeout: Time | None = None) -> bool:
         """Lets `key` expire after `ttl`. Returns whether it exists."""
@@ -237,8 +252,8 @@ class Client(Handle):
             with kv.lock("nightly-job", ttl=60) as lock:
                 run(lock.token)
 
-        If this process dies, the lock ends after `ttl`. `timeout=math.inf` waits without a limit, and `try_lock` not
-        at all.
+        If this process dies, the lock ends after `ttl`. `timeout=math.inf` waits without a limit, and `timeout=0`
+        tries once.
 
         If the lock is lost, an `async with` block is cancelled at its next `await`. Nothing can interrupt blocking
         code, so a loop must call `Lock.check`.
@@ -249,8 +264,8 @@ class Client(Handle):
         """
         return self._class(BlockingLockBlock)(lambda: self._native.lock(key, ttl, timeout))
 
-    def try_lock(self, key: Key, ttl: Time, *, timeout: Time | None = None) -> AbstractContextManager[Lock | None]:
-        """Like `lock`, but the block gets `None` at once if another owner holds the lock."""
+    def try_lock(self, key: Key, ttl: Time, *, timeout: Time | None = None) -> AbstractContextManager[Lock]:
+        """Like `lock`, but raises `ContendedError` at once if another owner holds the lock."""
         return self._class(BlockingLockBlock)(lambda: self._native.try_lock(key, ttl, timeout))
 
     def keyspace(self, name: str) -> Client:
@@ -295,6 +310,17 @@ class Client(Handle):
         """Makes the keyspace `name` keep its changes for watches, from 1 s to 365 days. `None` ends all its watches."""
         return self._run(self._native.set_watch_retention(name, retention), ignore)
 
+    def stats(self) -> dict[str, int]:
+        """Returns the counters of this process since `connect`, for all handles of the client. It sends nothing.
+
+        - `calls_get`, `calls_put` and so on: Calls that have ended, by kind.
+        - `errors_applied`, `errors_not_applied`, `errors_unknown`, `cancelled`: Those without a result.
+        - `reads`, `writes`, `read_latency_us`, `write_latency_us`: Timed calls, and the sums of their durations.
+        - `retries`, `redirects`, `reconnects`, `lost`: Keys sent again, and the reasons.
+        - `pending_calls`, `pending_bytes`: The calls in progress now.
+        """
+        return self._run(self._native.stats())
+
     def close(self, *, timeout: Time | None = None) -> None:
         """Waits for the calls in flight, and closes the connections. Later calls of any handle raise `ClosedError`."""
         return self._run(self._native.close(timeout), ignore)
@@ -306,6 +332,19 @@ class Client(Handle):
         if not self._is_derived:
             with cleanup_after(kind) as timeout:
                 self.close(timeout=timeout)
+
+
+def to_row(fields: tuple[Any, ...] | None) -> Row | None:
+    return Row(*fields) if fields else None
+
+
+def apply_change(tx: Any, key: Key, value: Changed) -> Changed:
+    """Writes the result of the function of `Client.update`."""
+    if value is None:
+        tx.delete(key)
+    else:
+        tx.put(key, value, keep_ttl=True)
+    return value
 
 
 def given(*conditions: object) -> list[object]:
@@ -322,7 +361,7 @@ class LockBlock:
         self._held: Any = None
 
     def __bool__(self) -> NoReturn:
-        raise TypeError("the lock is not acquired yet; write `with kv.try_lock(..) as lock:`, and test `lock`")
+        raise TypeError("the lock is not acquired yet; write `with kv.try_lock(..):`, and catch ContendedError")
 
     @contextmanager
     def _entering(self) -> Iterator[None]:
@@ -348,7 +387,7 @@ class BlockingLockBlock(LockBlock):
     def __enter__(self) -> Any:
         with self._entering():
             self._held = wait(self._acquire())
-        return self._held and Lock(self._held)
+        return Lock(self._held)
 
     def __exit__(self, kind: object, *exception: object) -> None:
         if held := self._leave():
@@ -419,6 +458,10 @@ class Transaction(Handle):
         """Returns the value of `key`, or `None` if it is absent."""
         return self._run(self._native.get(key))
 
+    def get_row(self, key: Key) -> Row | None:
+        """Like `get`, but also returns the version and the TTL."""
+        return self._run(self._native.get_row(key), to_row)
+
     def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
         """Returns the value of each key, in order and in one round trip."""
         return self._run(self._native.get_many(key_list(keys)))
@@ -436,9 +479,11 @@ class Transaction(Handle):
         call = self._native.scan((prefix, start, end), limit, reverse)
         return self._run(call, lambda rows: [Row(*fields) for fields in rows])
 
-    def put(self, key: Key, value: Value, *, ttl: Time | None = None) -> None:
-        """Sets `key` to `value` at the commit."""
-        self._native.put(key, value, ttl)
+    def put(self, key: Key, value: Value, *, ttl: Time | None = None, keep_ttl: bool = False) -> None:
+        """Sets `key` to `value` at the commit. The key loses its TTL, unless `ttl` or `keep_ttl` is given."""
+        if keep_ttl and ttl is not None:
+            raise TypeError("give `ttl` or `keep_ttl`, but not both")
+        self._native.put(key, value, ttl, keep_ttl)
 
     def delete(self, key: Key) -> None:
         """Deletes `key` at the commit."""

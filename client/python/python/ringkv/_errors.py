@@ -35,6 +35,8 @@ class Error(Exception):
 
     outcome: Outcome = Outcome.NOT_APPLIED
     advice: Advice = Advice.FIX_REQUEST
+    completed_keys: int = 0
+    """The number of keys that a batch or `delete_range` is known to have completed."""
     results: list[Any] | None = None
     """For a batch, the result or the `Error` of each key, in order. It may be shorter if all were refused."""
 

@@ -1,6 +1,7 @@
 """The handles of eventual keyspaces, which accept writes at any replica (DeCandia et al., "Dynamo", 2007)."""
 
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 
 from ._handle import Handle, ignore, key_list, pairs
 from ._streams import Scan
@@ -13,9 +14,19 @@ class Eventual(Handle):
     A write raises `IncompleteError` if it is stored, but on fewer than W nodes. Do not repeat it.
     """
 
-    def scan(self, prefix: Key | None = None, *, limit: int | None = None, timeout: Time | None = None) -> Scan:
-        """Iterates in no key order, with one row for each value or element. `limit` counts keys."""
-        return self._class(Scan)(self._native.scan((prefix, None, None), (limit, False, False, None, timeout)))
+    def scan(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        part: tuple[int, int] | None = None,
+        timeout: Time | None = None,
+    ) -> Scan:
+        """Like `Client.scan`, but in no key order, with one row for each value or element. `limit` counts keys."""
+        return self._class(Scan)(self._native.scan((prefix, start, end), (limit, False, keys_only, part, timeout)))
 
 
 class Lww(Eventual):
@@ -32,6 +43,14 @@ class Lww(Eventual):
     def delete(self, key: Key, *, timeout: Time | None = None) -> None:
         """Deletes `key`. The delete competes with concurrent puts like a value."""
         return self._run(self._native.delete(key, timeout), ignore)
+
+    def ttl(self, key: Key, *, timeout: Time | None = None) -> timedelta | None:
+        """Returns the time until `key` expires, or `None` if it is absent or has no TTL."""
+        return self._run(self._native.ttl(key, timeout))
+
+    def delete_many(self, keys: Iterable[Key], *, timeout: Time | None = None) -> None:
+        """Deletes several keys, not atomically. `Error.results` tells which keys have failed."""
+        return self._run(self._native.delete_many(key_list(keys), timeout), ignore)
 
     def get_many(self, keys: Iterable[Key], *, timeout: Time | None = None) -> list[bytes | None]:
         """Returns the value of each key, in order. `Error.results` tells which keys have failed."""

@@ -2,7 +2,7 @@ from typing import Any, final
 
 from ._types import KeyPart
 
-__all__ = ["VERSION", "Wakeups", "connect", "pack", "unpack"]
+__all__ = ["VERSION", "Wakeups", "connect", "pack", "start_log", "unpack"]
 
 VERSION: str
 
@@ -13,4 +13,5 @@ class Wakeups:
 
 def connect(url: str | None, lazy: bool, settings: dict[str, Any]) -> Any: ...
 def pack(parts: tuple[KeyPart, ...]) -> bytes: ...
+def start_log() -> int: ...
 def unpack(key: bytes) -> tuple[Any, ...]: ...

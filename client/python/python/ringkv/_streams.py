@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from ._errors import ClosedError
+from ._errors import Advice, ClosedError
 from ._handle import Handle
 from ._types import Event, Row, Time
 from ._waiting import wait
 
 
 class Scan(Handle):
-    """An iterator over rows, which fetches them page by page. After an error, it goes on where it was."""
+    """An iterator over rows, which fetches them page by page. After `Advice.RETRY`, it goes on where it was."""
 
     def __iter__(self) -> "Scan":
         return self
@@ -26,15 +26,17 @@ class Scan(Handle):
 
 def to_events(batch: list[Any] | None) -> list[Event]:
     if batch is None:
-        raise ClosedError("the watch is closed; start a new one with its cursor")
+        error = ClosedError("the watch is closed; start a new one with its cursor")
+        error.advice = Advice.START_OVER
+        raise error
     return [Event(*fields) for fields in batch]
 
 
 class Watch(Handle):
     """An iterator that waits for each `Event`, and a context manager that closes it.
 
-    Each write is reported once, in order within its shard, also across failovers. After an error with `Advice.RETRY`,
-    the same watch continues without a gap. `CompactedError` means that the next changes are no longer kept.
+    Each write is reported once, in order within its shard, also across failovers and outages. Each error is
+    final. `CompactedError` means that the next changes are no longer kept.
     """
 
     @property
@@ -42,8 +44,13 @@ class Watch(Handle):
         """The position after the last returned event. Save it once that is handled, and pass it to a later watch."""
         return str(self._native.cursor())
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether a shard has not answered for the client's timeout. It changes only while the watch is read."""
+        return bool(self._native.is_behind())
+
     def next_batch(self, *, timeout: Time | None = None) -> list[Event]:
-        """Waits for the next events. The list is empty at the timeout, and if only the cursor has advanced."""
+        """Waits for the next events. The list is empty at the timeout, and if only `cursor` or `is_behind` changes."""
         return to_events(wait(self._native.next_batch(timeout), is_item=True))
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ import sys
 import weakref
 from collections.abc import Coroutine
 
-from . import _client, _eventual, _native, _streams
+from . import _client, _eventual, _log, _native, _streams
 from ._handle import Handle
 from ._types import Event, Row
 
@@ -104,8 +104,8 @@ class _AsyncLockBlock(_client.LockBlock):
             self._held = await _await_call(self._acquire())
         self._task = asyncio.current_task()
         self._has_cancelled = False
-        self._timer = asyncio.get_running_loop().call_soon(self._check) if self._held else None
-        return self._held and _client.Lock(self._held)
+        self._timer = asyncio.get_running_loop().call_soon(self._check)
+        return _client.Lock(self._held)
 
     def _check(self):
         if seconds := self._held.remaining().total_seconds():
@@ -114,8 +114,7 @@ class _AsyncLockBlock(_client.LockBlock):
             self._has_cancelled = self._task.cancel()
 
     async def __aexit__(self, kind, *exception):
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         # Another cancellation must go on. Python 3.10 does not count them.
         is_lost = self._has_cancelled and (sys.version_info < (3, 11) or self._task.uncancel() == 0)
         if held := self._leave():
@@ -161,6 +160,7 @@ def connect(*arguments, **keywords):
     bound = inspect.signature(_client.connect).bind(*arguments, **keywords)
     bound.apply_defaults()
     settings = bound.arguments
+    _log.start()
     return _Opening(_await_call(_native.connect(settings["url"], settings["lazy"], settings), Client))
 
 
@@ -179,6 +179,13 @@ class Client(_AsyncHandle, like=_client.Client, immediate=["scan", "lock", "try_
                         result = await result
                     _client.check_has_run(result)
         return result
+
+    @functools.wraps(_client.Client.update)
+    async def update(self, key, change, *, timeout=None):
+        async def work(tx):
+            return _client.apply_change(tx, key, change(await tx.get(key)))
+
+        return await self.transact(work, timeout=timeout)
 
     async def __aenter__(self):
         return self
@@ -214,7 +221,7 @@ class Scan(_AsyncHandle, like=_streams.Scan):
         return Row(*fields)
 
 
-class Watch(_AsyncHandle, like=_streams.Watch, immediate=["cursor", "close"]):
+class Watch(_AsyncHandle, like=_streams.Watch, immediate=["cursor", "is_behind", "close"]):
     @functools.wraps(_streams.Watch.next_batch)
     async def next_batch(self, *, timeout=None):
         await asyncio.sleep(0)
