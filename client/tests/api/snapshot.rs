@@ -67,6 +67,9 @@ fn blocking_client_renews_releases_and_hands_over_its_pins() -> TestResult {
     kv.delete("a").wait()?;
     assert_eq!(scan.next().transpose()?.map(|row| row.value), Some("1".into()), "a scan keeps its snapshot");
     let dropped = kv.snapshot().wait()?.handle().clone();
-    assert_eq!(kind(kv.open_snapshot(dropped).wait()?.get("a").wait()), Some(ErrorKind::SnapshotLost));
+    // The release has a connection of its own, so a read can overtake it. The renewals rule out an expiry.
+    let renewed = kv.open_snapshot(dropped).wait()?;
+    let mut errors = std::iter::repeat_with(|| kind(renewed.get("a").wait())).take(100_000).flatten();
+    assert_eq!(errors.next(), Some(ErrorKind::SnapshotLost));
     Ok(())
 }
