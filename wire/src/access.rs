@@ -86,10 +86,10 @@ pub struct TokenInfo {
     /// The time from which the token is refused, in ms since the Unix epoch.
     pub expires_ms: Option<u64>,
     /// The number of nodes that may still join with the token. `None` means any number, if it has that grant.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub joins_left: Option<u32>,
     /// The node whose key has created this token, or the token that has created it, and so on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<NodeId>,
     /// The [`Trust::revision`] at which the token's credential was last written, as far as the cluster knows.
     #[serde(default)]

@@ -6,7 +6,7 @@ mod outcome;
 
 pub use outcome::{Abort, AbortReason, StepResult, decode_results, encode_results};
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::check_limit;
 use crate::limits;
 use crate::ring::hash::Routing;
@@ -346,9 +346,8 @@ impl Command {
         };
         r.finish()?;
         let is_valid = command.validate_within(items_max).is_ok();
-        if !is_valid || command.keys().next() != Some(key) || command.value_reads() != value_reads {
-            return Err(WireError::InvalidValue { what: "command", got: (conditions + steps) as u64 });
-        }
+        let matches_header = command.keys().next() == Some(key) && command.value_reads() == value_reads;
+        ensure(is_valid && matches_header, "command", (conditions + steps) as u64)?;
         Ok(command)
     }
 }
@@ -370,9 +369,7 @@ impl Item {
         let data_bytes = r.u32()?;
         let number = r.u64()?;
         let key = if key_bytes == 0 { first_key.clone() } else { r.take(key_bytes.into())? };
-        if key_bytes > 0 && key == first_key {
-            return Err(WireError::invalid("length of a repeated first key", key_bytes));
-        }
+        ensure(key_bytes == 0 || key != first_key, "length of a repeated first key", key_bytes.into())?;
         let data = if data_bytes == 0 { Bytes::new() } else { r.take(data_bytes as usize)? };
         Ok(Item { kind, ttl_kind, key, data, number })
     }

@@ -3,7 +3,7 @@
 //! An entry has the same encoding on the network and in the WAL. The leader concatenates the bodies of client writes
 //! into an entry body, without re-encoding them.
 
-use crate::codec::{Put, Reader, WireError, check_zeros, variant};
+use crate::codec::{Put, Reader, WireError, check_zeros, ensure, variant};
 use crate::command::{Command, Weight};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
@@ -122,14 +122,10 @@ impl Entry {
     /// # Errors
     /// Fails on truncated input, a checksum mismatch, an oversized body, an unknown kind, or a nonzero reserved byte.
     pub fn decode(r: &mut Reader) -> Result<Entry, WireError> {
-        let bytes = r.take(ENTRY_HEADER_BYTES)?;
-        let header = EntryHeader::read_from_bytes(&bytes)
-            .map_err(|_| WireError::Truncated { wanted: ENTRY_HEADER_BYTES, left: bytes.len() })?;
-        check_crc("entry header", header.header_crc.get(), crate::checksum(&bytes[..44]))?;
+        let header: EntryHeader = r.layout()?;
+        check_crc("entry header", header.header_crc.get(), crate::checksum(&header.as_bytes()[..44]))?;
         // A reserved field must be zero, so that a future use of the field is never silently ignored.
-        if header.zero.iter().any(|&b| b != 0) {
-            return Err(WireError::invalid("entry header", 1u8));
-        }
+        ensure(header.zero == [0; 3], "entry header", 1)?;
         let body_bytes = header.body_bytes.get() as usize;
         check_limit("entry body bytes", body_bytes, limits::ENTRY_BODY_BYTES_MAX)?;
         let body = r.take(body_bytes)?;
@@ -178,9 +174,7 @@ impl OpKind {
             OpKind::OverLimit => Some(Status::OverLimit),
         }
     }
-}
 
-impl OpKind {
     fn value_bytes_max(self) -> usize {
         if self == OpKind::Command { limits::COMMAND_BYTES_MAX } else { limits::VALUE_BYTES_MAX }
     }
@@ -311,7 +305,7 @@ impl Operations {
     /// Like [`Operations::decode_all`], but fails unless `body` is exactly one request.
     pub fn decode(body: Bytes) -> Result<Operations, WireError> {
         let requests = <[Operations; 1]>::try_from(Operations::decode_all(&body)?);
-        requests.map(|[only]| only).map_err(|all| WireError::InvalidValue { what: "requests", got: all.len() as u64 })
+        requests.map(|[only]| only).map_err(|all| WireError::invalid("requests", all.len() as u64))
     }
 
     /// Like [`EntryOperations::decode`], but the keys and values are reference-counted slices of `body`.
@@ -378,17 +372,13 @@ impl<'b> EntryOperations<'b> {
         let start = self.ops.len();
         let count = header.count.get() as usize;
         check_limit("operations", start.saturating_add(count), limits::OPERATIONS_MAX)?;
-        if count == 0 {
-            return Err(WireError::InvalidValue { what: "operations", got: 0 });
-        }
+        ensure(count > 0, "operations", 0)?;
         let first_open_seq = header.first_open_seq.get();
         let mut min_seq = first_open_seq;
         self.ops.reserve(count.min(body.len() / OPERATION_HEADER_BYTES + 1));
         for _ in 0..count {
             let op = read_operation(body)?;
-            if op.seq < min_seq || op.seq == 0 {
-                return Err(WireError::InvalidValue { what: "sequence", got: op.seq });
-            }
+            ensure(op.seq >= min_seq && op.seq != 0, "sequence", op.seq)?;
             min_seq = op.seq.saturating_add(1);
             self.ops.push(op);
         }
@@ -406,9 +396,8 @@ impl<'b> EntryOperations<'b> {
         let mut commands = Vec::new();
         let mut weight = Weight::default();
         for op in &self.ops {
-            if !weight.add_and_check(op.weight()) {
-                return Err(WireError::InvalidValue { what: "keys and value reads", got: weight.keys as u64 });
-            }
+            let fits = weight.add_and_check(op.weight());
+            ensure(fits, "keys and value reads", weight.keys as u64)?;
             if op.kind == OpKind::Command {
                 commands.push(Command::decode(&body.slice_ref(op.key), body.slice_ref(op.value))?);
             }
@@ -430,22 +419,18 @@ fn layout<'b, T: FromBytes + KnownLayout + Immutable + Unaligned>(bytes: &mut &'
 fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireError> {
     let header: &OperationHeader = layout(bytes)?;
     let kind: OpKind = variant(header.kind, "operation kind")?;
-    if header.flags != 0 {
-        return Err(WireError::invalid("operation flags", header.flags));
-    }
+    ensure(header.flags == 0, "operation flags", header.flags.into())?;
     check_zeros(header.zero.as_bytes())?;
     let key_bytes = usize::from(header.key_bytes.get());
     let value_bytes = header.value_bytes.get() as usize;
-    if header.keyspace.get() == 0 {
-        return Err(WireError::InvalidValue { what: "keyspace", got: 0 });
-    }
+    ensure(header.keyspace.get() != 0, "keyspace", 0)?;
     check_limit("value bytes", value_bytes, kind.value_bytes_max())?;
-    if key_bytes == 0 {
-        return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
-    }
-    if matches!(kind, OpKind::Delete | OpKind::Locked | OpKind::OverLimit) && value_bytes != 0 {
-        return Err(WireError::InvalidValue { what: "value bytes of a delete", got: value_bytes as u64 });
-    }
+    ensure(key_bytes > 0, "key bytes", 0)?;
+    ensure(
+        matches!(kind, OpKind::Put | OpKind::Command) || value_bytes == 0,
+        "value bytes of a delete",
+        value_bytes as u64,
+    )?;
     Ok(Operation {
         seq: header.seq.get(),
         expiry_ms: header.expiry_ms.get(),

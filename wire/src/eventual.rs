@@ -21,7 +21,7 @@ pub mod request;
 pub mod status;
 mod varint;
 
-use crate::codec::{Reader, WireError, variant};
+use crate::codec::{Reader, WireError};
 use crate::ring::topology::{ReplicaRole, ShardInfo};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -46,18 +46,13 @@ impl Resolve {
     pub const ALL: [Resolve; 4] = [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter];
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Resolve, WireError> {
-        variant(r.u8()?, "data type")
+        r.variant("data type")
     }
 }
 
 impl fmt::Display for Resolve {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Resolve::Siblings => "siblings",
-            Resolve::Lww => "lww",
-            Resolve::Set => "set",
-            Resolve::Counter => "counter",
-        })
+        self.serialize(f)
     }
 }
 
@@ -102,9 +97,4 @@ impl EventualPool {
             None => self.majority_of(shard),
         }
     }
-}
-
-/// Reads a byte that must be 0 or 1.
-fn decode_flag(r: &mut Reader, what: &'static str) -> Result<bool, WireError> {
-    variant(r.u8()?, what)
 }

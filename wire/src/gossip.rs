@@ -4,7 +4,7 @@ mod record;
 
 pub use record::{Details, Record, StoreSet};
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::{check_crc, check_limit};
 use crate::ids::{ClusterId, NodeId};
 use crate::limits::DATAGRAM_BYTES_MAX;
@@ -142,15 +142,11 @@ impl Datagram {
             4 => Kind::Sync,
             _ => return Err(WireError::invalid("gossip datagram kind", kind)),
         };
-        if let Kind::Push(digest) = kind
-            && digest.last < digest.first
-        {
-            return Err(WireError::invalid("end of the digest range", digest.last.0));
+        if let Kind::Push(digest) = kind {
+            ensure(digest.first <= digest.last, "end of the digest range", digest.last.0.into())?;
         }
         let sender = Record::decode(&mut reader)?;
-        if sender.boot == 0 || sender.suspect {
-            return Err(WireError::invalid("own record of node", sender.node.0));
-        }
+        ensure(sender.boot != 0 && !sender.suspect, "own record of node", sender.node.0.into())?;
         let mut records = Vec::new();
         while reader.remaining() > 0 {
             records.push(Record::decode(&mut reader)?);

@@ -70,7 +70,7 @@ pub struct StoreStatus {
     #[serde(deserialize_with = "nullable")]
     pub spare_bytes: Option<u64>,
     /// What the store holds on that file system. It is `None` if the size is unknown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskUse>,
     /// Whatever the store has refused or waited for during at least 2 s.
     pub conditions: Vec<Condition>,
@@ -105,7 +105,7 @@ pub struct StoreStatus {
     /// The latency of requests and of WAL writes.
     pub latency: Latency,
     /// The time between two polls of the sockets. It is `None` in the simulator.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub stalls: Option<Stalls>,
     /// The load of each Raft or eventual replica.
     pub load: Vec<ReplicaLoad>,

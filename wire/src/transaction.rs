@@ -9,7 +9,7 @@ pub mod turn;
 pub mod validation;
 
 use crate::access::Right;
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::command::{Command, Invalid};
 use crate::entry::{OpKind, Operation, check_limit};
 use crate::ids::{ClientId, KeyspaceId, Position};
@@ -195,7 +195,7 @@ impl Transaction {
         let transaction = Transaction { commands, ranges };
         match transaction.validate() {
             Ok(()) => Ok(transaction),
-            Err(_) => Err(WireError::InvalidValue { what: "transaction", got: transaction.bytes() as u64 }),
+            Err(_) => Err(WireError::invalid("transaction", transaction.bytes() as u64)),
         }
     }
 }
@@ -234,9 +234,7 @@ impl Token {
         let first_open_seq = r.u64()?;
         let seq = r.u64()?;
         let expiry_ms = r.u64()?;
-        if seq == 0 || seq < first_open_seq {
-            return Err(WireError::InvalidValue { what: "sequence", got: seq });
-        }
+        ensure(seq != 0 && seq >= first_open_seq, "sequence", seq)?;
         Ok(Token { client, first_open_seq, seq, expiry_ms, digest: [0; 8] })
     }
 }
@@ -309,7 +307,7 @@ pub fn decode_bytes(r: &mut Reader) -> Result<Bytes, WireError> {
 }
 
 fn decode_flag(r: &mut Reader) -> Result<bool, WireError> {
-    variant(r.u8()?, "flag")
+    r.variant("flag")
 }
 
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceId, WireError> {

@@ -1,11 +1,11 @@
 //! Serialization of the security section, which ends the cluster map (PROTOCOL.md §12.1).
 
 use super::{Grant, Rotation, Security, TokenHash, TokenInfo, Trust};
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::check_limit;
 use crate::ids::NodeId;
 use crate::limits::{GRANTS_MAX, TOKENS_MAX, TRUST_BYTES_MAX};
-use crate::ring::encoding::{decode_list, decode_text, ensure, put_text};
+use crate::ring::encoding::{decode_list, decode_text, put_text};
 use crate::transaction::{encode_bytes, encode_list};
 
 const TOKEN_BYTES_MIN: usize = 53;
@@ -96,7 +96,7 @@ fn decode_token(r: &mut Reader) -> Result<TokenInfo, WireError> {
 }
 
 fn decode_grant(r: &mut Reader) -> Result<Grant, WireError> {
-    let right = variant(r.u8()?, "right")?;
+    let right = r.variant("right")?;
     Ok(Grant { right, keyspace: Some(decode_text(r, "keyspace name")?).filter(|name| !name.is_empty()) })
 }
 

@@ -1,6 +1,6 @@
 //! The outcome of a command, which the write reply carries as the operation's output (PROTOCOL.md §6.1).
 
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError, decode_exact};
 use crate::value::{Value, ttl_to_ms};
 use bytes::Bytes;
 use std::fmt;
@@ -122,12 +122,14 @@ impl Abort {
     /// # Errors
     /// Fails on an unknown reason, or truncated or trailing bytes.
     pub fn decode(output: Bytes, version: u64) -> Result<Abort, WireError> {
-        let mut r = Reader::new(output);
-        let reason = variant(r.u8()?, "abort reason")?;
-        let at = r.u16()?;
-        let current = r.u64()?;
-        r.finish()?;
-        Ok(Abort { reason, at, current_version: (current > 0).then_some(current), version })
+        decode_exact(output, |r| {
+            Ok(Abort {
+                reason: r.variant("abort reason")?,
+                at: r.u16()?,
+                current_version: Some(r.u64()?).filter(|&current| current > 0),
+                version,
+            })
+        })
     }
 }
 

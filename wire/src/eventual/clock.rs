@@ -1,7 +1,7 @@
 //! Dots, which name writes, and version vectors, which name sets of writes (PROTOCOL.md §11.1).
 
 use super::varint;
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use smallvec::SmallVec;
 use std::fmt;
 
@@ -104,9 +104,8 @@ impl VersionVector {
         for _ in 0..varint::get_count(r, ("actors", usize::MAX))? {
             dots.push(Dot::decode(r)?);
         }
-        if !dots.is_sorted_by(|a, b| a.actor < b.actor) || dots.iter().any(|dot| dot.counter == 0) {
-            return Err(WireError::InvalidValue { what: "version vector of length", got: dots.len() as u64 });
-        }
+        let is_valid = dots.is_sorted_by(|a, b| a.actor < b.actor) && dots.iter().all(|dot| dot.counter > 0);
+        ensure(is_valid, "version vector of length", dots.len() as u64)?;
         Ok(VersionVector(dots))
     }
 }

@@ -1,7 +1,7 @@
 //! Contexts: the tokens with which a write names the values that it replaces (PROTOCOL.md §11.2).
 
 use super::clock::VersionVector;
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, decode_exact};
 use crate::entry::check_limit;
 use crate::hex;
 use crate::ids::{ClusterId, KeyspaceId};
@@ -105,7 +105,7 @@ impl FromStr for Context {
     type Err = ParseContextError;
 
     fn from_str(text: &str) -> Result<Context, ParseContextError> {
-        let mut r = Reader::new(hex::decode(text).ok_or(ParseContextError)?.into());
-        Context::decode(&mut r).and_then(|context| r.finish().map(|()| context)).map_err(|_| ParseContextError)
+        let bytes = hex::decode(text).ok_or(ParseContextError)?;
+        decode_exact(bytes.into(), Context::decode).map_err(|_| ParseContextError)
     }
 }

@@ -3,8 +3,8 @@
 //! An entry holds resulting objects instead of operations, so replaying it reads nothing. Its term is always [`TERM`].
 
 use super::clock::{Actor, VersionVector};
-use super::{decode_flag, varint};
-use crate::codec::{Put, Reader, WireError, variant};
+use super::varint;
+use crate::codec::{Put, Reader, WireError, decode_exact};
 use crate::ids::KeyspaceId;
 use crate::limits::OPERATIONS_MAX;
 use bytes::Bytes;
@@ -100,8 +100,8 @@ impl ReplicaState {
         let actor = Actor(r.u64()?);
         Ok(ReplicaState {
             actor,
-            phase: variant(r.u8()?, "phase")?,
-            has_lost_data: decode_flag(r, "loss flag")?,
+            phase: r.variant("phase")?,
+            has_lost_data: r.variant("loss flag")?,
             seen: VersionVector::decode(r)?,
             timestamp: varint::get(r)?,
             objects: varint::get(r)?,
@@ -129,15 +129,20 @@ impl Changes {
     /// # Errors
     /// Fails on malformed input, or more than 1,024 changes.
     pub fn decode(body: Bytes) -> Result<Changes, WireError> {
-        let mut r = Reader::new(body);
-        let state = ReplicaState::decode(&mut r)?;
-        let changes = varint::get_list(&mut r, ("changes", OPERATIONS_MAX), |r| {
-            let key = varint::get_bytes(r)?;
-            let value = Some(varint::get_bytes(r)?).filter(|value| !value.is_empty());
-            Ok(Change { key, value, hash_change: r.u64()?, is_tombstone: decode_flag(r, "tombstone flag")? })
-        })?;
-        r.finish()?;
-        Ok(Changes { state, changes })
+        let change = |r: &mut Reader| {
+            Ok(Change {
+                key: varint::get_bytes(r)?,
+                value: varint::get_optional_bytes(r)?,
+                hash_change: r.u64()?,
+                is_tombstone: r.variant("tombstone flag")?,
+            })
+        };
+        decode_exact(body, |r| {
+            Ok(Changes {
+                state: ReplicaState::decode(r)?,
+                changes: varint::get_list(r, ("changes", OPERATIONS_MAX), change)?,
+            })
+        })
     }
 }
 
@@ -157,11 +162,12 @@ impl Checkpoint {
     /// # Errors
     /// Fails on malformed input.
     pub fn decode(bytes: Bytes) -> Result<Checkpoint, WireError> {
-        let mut r = Reader::new(bytes);
-        let state = ReplicaState::decode(&mut r)?;
-        let leaf = |r: &mut Reader| Ok((r.u16()?, r.u64()?, decode_flag(r, "tombstone flag")?));
-        let leaves = varint::get_list(&mut r, ("leaves", crate::limits::MERKLE_LEAVES), leaf)?;
-        r.finish()?;
-        Ok(Checkpoint { state, leaves })
+        let leaf = |r: &mut Reader| Ok((r.u16()?, r.u64()?, r.variant("tombstone flag")?));
+        decode_exact(bytes, |r| {
+            Ok(Checkpoint {
+                state: ReplicaState::decode(r)?,
+                leaves: varint::get_list(r, ("leaves", crate::limits::MERKLE_LEAVES), leaf)?,
+            })
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::clock::{Dot, VersionVector};
 use super::{Resolve, varint};
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::check_limit;
 use crate::ids::{KeyspaceId, Position};
 use crate::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_ITEMS_MAX, VALUE_BYTES_MAX};
@@ -48,7 +48,7 @@ impl ObjectKey {
     pub fn from_bytes(bytes: Bytes) -> Result<ObjectKey, WireError> {
         match bytes.len().checked_sub(PREFIX_BYTES) {
             Some(1..=EVENTUAL_KEY_BYTES_MAX) => Ok(ObjectKey(bytes)),
-            _ => Err(WireError::InvalidValue { what: "object key of length", got: bytes.len() as u64 }),
+            _ => Err(WireError::invalid("object key of length", bytes.len() as u64)),
         }
     }
 
@@ -282,7 +282,7 @@ impl Object {
         for item in items.iter_mut().filter(|_| flags & WITH_EXPIRIES != 0) {
             item.expiry_ms = NonZeroU64::new(varint::get(&mut r)?);
             if let Some(expiry_ms) = item.expiry_ms.filter(|_| resolve != Resolve::Lww || item.value.is_none()) {
-                return Err(WireError::InvalidValue { what: "expiry of an item", got: expiry_ms.get() });
+                return Err(WireError::invalid("expiry of an item", expiry_ms.get()));
             }
         }
         let mut markers = Vec::new();
@@ -292,15 +292,12 @@ impl Object {
             markers = varint::get_list(&mut r, ("markers", usize::MAX), marker)?;
         }
         r.finish()?;
-        if !items.is_sorted_by(|a, b| a.dot < b.dot) {
-            return Err(WireError::InvalidValue { what: "order of items", got: 0 });
-        }
+        ensure(items.is_sorted_by(|a, b| a.dot < b.dot), "order of items", 0)?;
         let is_valid =
             markers.is_sorted_by(|a, b| a < b) && markers.iter().all(|it| it.attempt != 0 && clock.covers(it.dot));
         let object = Object { resolve, clock, items, markers };
-        if !is_valid || object.flags() != flags || object.items.iter().any(|it| object.cancels(it.attempt)) {
-            return Err(WireError::InvalidValue { what: "markers", got: object.markers.len() as u64 });
-        }
+        let is_canonical = object.flags() == flags && !object.items.iter().any(|it| object.cancels(it.attempt));
+        ensure(is_valid && is_canonical, "markers", object.markers.len() as u64)?;
         Ok(object)
     }
 }
@@ -315,7 +312,7 @@ impl Item {
         let position = varint::get(r)?;
         let age = varint::get(r)?;
         let newest = clock.dots().get(position as usize).filter(|newest| age < newest.counter);
-        let newest = newest.ok_or(WireError::InvalidValue { what: "dot of an item", got: position })?;
+        let newest = newest.ok_or(WireError::invalid("dot of an item", position))?;
         let timestamp = if resolve == Resolve::Lww { r.u64()? } else { 0 };
         let length = varint::get(r)?.checked_sub(1);
         let is_valid = match resolve {
@@ -323,9 +320,7 @@ impl Item {
             Resolve::Counter => length == Some(8),
             Resolve::Siblings | Resolve::Set => length.is_some(),
         };
-        if !is_valid {
-            return Err(WireError::InvalidValue { what: "length of an item", got: length.unwrap_or(0) });
-        }
+        ensure(is_valid, "length of an item", length.unwrap_or(0))?;
         let value = length.map(|length| r.take(length as usize)).transpose()?;
         Ok(Item {
             dot: Dot { counter: newest.counter - age, ..*newest },

@@ -2,8 +2,8 @@
 
 use super::clock::VersionVector;
 use super::peer::{Objects, get_objects, put_objects};
-use super::{decode_flag, varint};
-use crate::codec::{Put, Reader, WireError};
+use super::varint;
+use crate::codec::{Put, Reader, WireError, decode_exact};
 use crate::range::KeyRange;
 use bytes::Bytes;
 use std::num::NonZeroU16;
@@ -70,15 +70,15 @@ impl ObjectPage {
     /// # Errors
     /// Fails on malformed input, or more than 4,096 objects.
     pub fn decode(bytes: Bytes) -> Result<ObjectPage, WireError> {
-        let mut r = Reader::new(bytes);
-        let page = ObjectPage {
-            seen: VersionVector::decode(&mut r)?,
-            objects: get_objects(&mut r)?,
-            next: Some(varint::get_bytes(&mut r)?).filter(|next| !next.is_empty()),
-            now_ms: varint::get(&mut r)?,
-            owners_version: varint::get(&mut r)?,
-            is_moving: decode_flag(&mut r, "move flag")?,
-        };
-        r.finish().map(|()| page)
+        decode_exact(bytes, |r| {
+            Ok(ObjectPage {
+                seen: VersionVector::decode(r)?,
+                objects: get_objects(r)?,
+                next: varint::get_optional_bytes(r)?,
+                now_ms: varint::get(r)?,
+                owners_version: varint::get(r)?,
+                is_moving: r.variant("move flag")?,
+            })
+        })
     }
 }

@@ -4,8 +4,8 @@
 
 use super::clock::VersionVector;
 use super::object::{Object, ObjectKey};
-use super::{decode_flag, varint};
-use crate::codec::{Put, Reader, WireError};
+use super::varint;
+use crate::codec::{Put, Reader, WireError, decode_exact};
 use crate::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use crate::limits::{MERKLE_FANOUT, MERKLE_LEAVES, OBJECT_ITEMS_MAX, OPERATIONS_MAX, PAGE_OBJECTS_MAX};
 use bytes::Bytes;
@@ -111,8 +111,7 @@ impl Body {
         match self {
             Body::Replicate(objects) => put_objects(objects, out),
             Body::Hint { owner, objects } => {
-                out.put_u32(owner.store.node.0);
-                out.put_u16(owner.store.store);
+                owner.store.encode(out);
                 out.put_u64(owner.replica.0);
                 put_objects(objects, out);
             }
@@ -162,15 +161,20 @@ impl Body {
     fn decode(r: &mut Reader) -> Result<Body, WireError> {
         let mut items_left = OBJECT_ITEMS_MAX;
         let difference = |r: &mut Reader| {
-            Ok((r.u16()?, non_empty(r)?.map(|bytes| Object::decode_within(bytes, &mut items_left)).transpose()?))
+            Ok((
+                r.u16()?,
+                varint::get_optional_bytes(r)?
+                    .map(|bytes| Object::decode_within(bytes, &mut items_left))
+                    .transpose()?,
+            ))
         };
         Ok(match r.u8()? {
             1 => Body::Replicate(get_objects(r)?),
             2 => Body::Hint {
-                owner: MemberId { store: StoreId::new(r.u32()?, r.u16()?), replica: ReplicaId(r.u64()?) },
+                owner: MemberId { store: StoreId::decode(r)?, replica: ReplicaId(r.u64()?) },
                 objects: get_objects(r)?,
             },
-            3 => Body::Stored { counts: decode_flag(r, "count flag")? },
+            3 => Body::Stored { counts: r.variant("count flag")? },
             4 => Body::Refused,
             5 => Body::Compare(varint::get_list(r, ("keys", OPERATIONS_MAX), |r| Ok((get_key(r)?, r.u64()?)))?),
             6 => Body::Differences {
@@ -181,13 +185,13 @@ impl Body {
                 revision: r.u64()?,
                 root: r.u64()?,
                 seen: VersionVector::decode(r)?,
-                hand_over: decode_flag(r, "hand-over flag")?,
+                hand_over: r.variant("hand-over flag")?,
             },
             8 => Body::Summary(Summary {
                 seen: VersionVector::decode(r)?,
                 timestamp: r.u64()?,
                 wall_ms: r.u64()?,
-                is_damaged: decode_flag(r, "damage flag")?,
+                is_damaged: r.variant("damage flag")?,
                 inner: varint::get_list(r, ("inner nodes", MERKLE_FANOUT), Reader::u64)?,
             }),
             9 => Body::GetLeaves { revision: r.u64()?, inner: r.u64()? },
@@ -197,9 +201,9 @@ impl Body {
                 leaves: get_leaves(r)?,
                 start: varint::get_bytes(r)?,
                 seen: VersionVector::decode(r)?,
-                is_salvage: decode_flag(r, "salvage flag")?,
+                is_salvage: r.variant("salvage flag")?,
             },
-            12 => Body::Page { objects: get_objects(r)?, next: non_empty(r)?, read_bytes: r.u32()? },
+            12 => Body::Page { objects: get_objects(r)?, next: varint::get_optional_bytes(r)?, read_bytes: r.u32()? },
             13 => Body::Offer,
             14 => Body::Pulled,
             got => return Err(WireError::invalid("replication message", got)),
@@ -220,14 +224,15 @@ impl Message {
     /// # Errors
     /// Fails on malformed input, an invalid key or object, or a list above its limit.
     pub fn decode(body: Bytes) -> Result<Message, WireError> {
-        let mut r = Reader::new(body);
-        let shard = ShardId(r.u32()?);
-        let from = ReplicaId(r.u64()?);
-        let to = ReplicaId(r.u64()?);
-        let id = r.u64()?;
-        let body = Body::decode(&mut r)?;
-        r.finish()?;
-        Ok(Message { shard, from, to, id, body })
+        decode_exact(body, |r| {
+            Ok(Message {
+                shard: ShardId(r.u32()?),
+                from: ReplicaId(r.u64()?),
+                to: ReplicaId(r.u64()?),
+                id: r.u64()?,
+                body: Body::decode(r)?,
+            })
+        })
     }
 }
 
@@ -254,10 +259,6 @@ pub fn get_objects(r: &mut Reader) -> Result<Objects, WireError> {
 
 fn get_key(r: &mut Reader) -> Result<ObjectKey, WireError> {
     ObjectKey::from_bytes(varint::get_bytes(r)?)
-}
-
-fn non_empty(r: &mut Reader) -> Result<Option<Bytes>, WireError> {
-    Ok(Some(varint::get_bytes(r)?).filter(|bytes| !bytes.is_empty()))
 }
 
 fn get_leaves(r: &mut Reader) -> Result<Vec<u16>, WireError> {

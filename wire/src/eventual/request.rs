@@ -10,8 +10,8 @@ pub(super) use reply::{RESULT_ABSENT, RESULT_FOUND};
 
 use super::context::Context;
 use super::page::PageRequest;
-use super::{Resolve, decode_flag, varint};
-use crate::codec::{Put, Reader, WireError};
+use super::{Resolve, varint};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::check_limit;
 use crate::ids::KeyspaceId;
 use crate::limits::{CANCELS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX, TTL_MS_MAX};
@@ -303,7 +303,7 @@ impl Request {
         let keyspace = KeyspaceId(r.u32()?);
         let kind = r.u8()?;
         let quorum = Some(r.u8()?).filter(|&quorum| quorum > 0);
-        let is_strict = decode_flag(r, "strict flag")?;
+        let is_strict = r.variant("strict flag")?;
         let operations = Operations::Get(Vec::new());
         Ok((Request { header, keyspace, quorum, is_strict, operations, attempts: None }, kind))
     }
@@ -314,13 +314,12 @@ fn decode_operations<T>(
     decode: impl FnMut(&mut Reader) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
     let operations = varint::get_list(r, ("operations", OPERATIONS_MAX), decode)?;
-    if operations.is_empty() { Err(WireError::InvalidValue { what: "operations", got: 0 }) } else { Ok(operations) }
+    ensure(!operations.is_empty(), "operations", 0)?;
+    Ok(operations)
 }
 
 fn decode_key(r: &mut Reader) -> Result<Bytes, WireError> {
     let key = varint::get_bytes(r)?;
-    match key.len() {
-        1..=EVENTUAL_KEY_BYTES_MAX => Ok(key),
-        length => Err(WireError::InvalidValue { what: "key bytes", got: length as u64 }),
-    }
+    ensure((1..=EVENTUAL_KEY_BYTES_MAX).contains(&key.len()), "key bytes", key.len() as u64)?;
+    Ok(key)
 }

@@ -30,7 +30,7 @@ fn decode(mut next_byte: impl FnMut() -> Result<u8, WireError>) -> Result<u64, W
             return Ok(value);
         }
     }
-    Err(WireError::InvalidValue { what: "variable-length integer", got: value })
+    Err(WireError::invalid("variable-length integer", value))
 }
 
 /// Like [`get`], from the start of a slice.
@@ -52,6 +52,11 @@ pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
 pub(super) fn get_bytes(r: &mut Reader) -> Result<Bytes, WireError> {
     let length = get(r)?;
     r.take(length as usize)
+}
+
+/// Like [`get_bytes`], for a field in which an empty string means `None`.
+pub(super) fn get_optional_bytes(r: &mut Reader) -> Result<Option<Bytes>, WireError> {
+    Ok(Some(get_bytes(r)?).filter(|bytes| !bytes.is_empty()))
 }
 
 pub(super) fn put_list<T>(items: &[T], out: &mut Vec<u8>, mut put_item: impl FnMut(&T, &mut Vec<u8>)) {

@@ -1,7 +1,7 @@
 //! The gossip record: what the cluster knows about one node (PROTOCOL.md §9).
 
 use crate::address::Address;
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::ids::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -118,19 +118,14 @@ impl Record {
         let boot = reader.u32()?;
         let version = reader.u32()?;
         let state = reader.u8()?;
-        if node == 0 {
-            return Err(WireError::invalid("node ID", node));
-        }
-        if state > 1 {
-            return Err(WireError::invalid("node state", state));
-        }
+        ensure(node != 0, "node ID", node.into())?;
+        ensure(state <= 1, "node state", state.into())?;
         let mut field = || reader.u8().and_then(|len| reader.take(len.into()));
         let address = field()?;
         let client_address = field()?;
         let bitmap = field()?;
-        if bitmap.len() > BITMAP_BYTES_MAX || bitmap.last() == Some(&0) {
-            return Err(WireError::invalid("length of the failed-store bitmap", bitmap.len() as u64));
-        }
+        let is_canonical = bitmap.len() <= BITMAP_BYTES_MAX && bitmap.last() != Some(&0);
+        ensure(is_canonical, "length of the failed-store bitmap", bitmap.len() as u64)?;
         let parse = |bytes: &[u8]| parse_canonical(bytes).ok_or(WireError::invalid("address of node", node));
         let details = Details {
             address: parse(&address)?,

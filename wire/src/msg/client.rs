@@ -1,6 +1,6 @@
 //! Write and read requests from clients, and their replies (PROTOCOL.md §6.1, §6.2).
 
-use crate::codec::{Put, Reader, WireError, check_zeros, variant};
+use crate::codec::{Put, Reader, WireError, check_zeros, ensure};
 use crate::entry::{Operations, check_limit};
 use crate::ids::{Generation, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits;
@@ -116,9 +116,7 @@ fn split_key(bytes: &[u8]) -> Result<(KeyspaceId, &[u8], &[u8]), WireError> {
     let (header, rest) = bytes.split_first_chunk::<KEY_HEADER_BYTES>().ok_or_else(|| short(KEY_HEADER_BYTES))?;
     let [a, b, c, d, low, high] = *header;
     let len = usize::from(u16::from_le_bytes([low, high]));
-    if len == 0 {
-        return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
-    }
+    ensure(len > 0, "key bytes", 0)?;
     let (key, rest) = rest.split_at_checked(len).ok_or_else(|| short(KEY_HEADER_BYTES + len))?;
     Ok((KeyspaceId(u32::from_le_bytes([a, b, c, d])), key, rest))
 }
@@ -137,9 +135,7 @@ impl ReadKeys {
 
     /// Validates `count` keys and splits them off the front of `bytes`.
     fn decode(bytes: &mut Bytes, count: usize) -> Result<ReadKeys, WireError> {
-        if count == 0 {
-            return Err(WireError::InvalidValue { what: "keys", got: 0 });
-        }
+        ensure(count > 0, "keys", 0)?;
         let mut left = &bytes[..];
         for _ in 0..count {
             left = split_key(left)?.2;
@@ -201,7 +197,7 @@ impl ReadRequest {
             let mut r = Reader::new(body);
             let header = RequestHeader::decode(&mut r)?;
             let code = r.u8()?;
-            let is_cached_only = variant(r.u8()?, "flag cached only")?;
+            let is_cached_only = r.variant("flag cached only")?;
             let count = r.u32()? as usize;
             let (level, min_index) = ReadLevel::decode(code, &mut r)?;
             keys += count;
@@ -302,15 +298,17 @@ pub const STATUS_HEADER_BYTES: usize = 48;
 impl StatusHeader {
     /// Returns a header with `status`, no leader hint, and all other fields zero.
     pub fn new(status: Status) -> StatusHeader {
-        let shard = ShardId::default();
-        let generation = Generation::default();
-        let basis = ReadBasis::None;
-        let leader = None;
-        let epoch = 0;
-        let log_time_ms = 0;
-        let index = 0;
-        let store_us = 0;
-        StatusHeader { shard, generation, status, basis, leader, epoch, log_time_ms, index, store_us }
+        StatusHeader {
+            shard: ShardId::default(),
+            generation: Generation::default(),
+            status,
+            basis: ReadBasis::None,
+            leader: None,
+            epoch: 0,
+            log_time_ms: 0,
+            index: 0,
+            store_us: 0,
+        }
     }
     /// Appends the header to `out`. `items` is the number of results that follow.
     pub fn encode(&self, items: u32, out: &mut Vec<u8>) {
@@ -519,10 +517,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
             return Err(short(RESULT_HEADER_BYTES + value_bytes));
         }
         1..=3 | 5 | 6 if (value_bytes, version) != (0, 0) => {
-            return Err(WireError::InvalidValue {
-                what: "value length of a not-found result",
-                got: value_bytes as u64,
-            });
+            return Err(WireError::invalid("value length of a not-found result", value_bytes as u64));
         }
         0 => ReadStatus::Found,
         FOUND_WITH_TTL if value_bytes >= TTL_BYTES => ReadStatus::Found,

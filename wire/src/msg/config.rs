@@ -2,7 +2,7 @@
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
-use crate::ids::{MemberId, NodeId, ReplicaId, StoreId};
+use crate::ids::{MemberId, ReplicaId, StoreId};
 use bytes::Bytes;
 
 /// Maximum total length of a configuration's three lists. It keeps an encoded configuration within 4,096 bytes.
@@ -36,8 +36,7 @@ impl Configuration {
         out.put_u16(0);
         out.put_u64(self.revision);
         for member in self.voters.iter().chain(&self.learners).chain(&self.outgoing) {
-            out.put_u32(member.store.node.0);
-            out.put_u16(member.store.store);
+            member.store.encode(out);
             out.put_u16(0);
             out.put_u64(member.replica.0);
         }
@@ -53,7 +52,7 @@ impl Configuration {
         let mut lists = [Vec::new(), Vec::new(), Vec::new()];
         for (list, count) in lists.iter_mut().zip(counts) {
             for _ in 0..count {
-                let store = StoreId { node: NodeId(r.u32()?), store: r.u16()? };
+                let store = StoreId::decode(&mut r)?;
                 r.expect_zeros(2)?;
                 list.push(MemberId { store, replica: ReplicaId(r.u64()?) });
             }

@@ -1,7 +1,7 @@
 //! The first message in each direction of a link between two stores (PROTOCOL.md §6.14). It lets both check that the
 //! other is no copy of a data directory.
 
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError};
 use crate::ids::{ReplicaId, ShardId, StoreId};
 use crate::ring::encoding::decode_list;
 use crate::transaction::encode_list;
@@ -124,8 +124,7 @@ impl Greeting {
         out.put(&[self.is_listed, self.is_waiting, self.awaits_reset, self.rollback.is_some()].map(u8::from));
         self.history.encode(out);
         encode_list(&self.seen, out, |(store, history), out| {
-            out.put_u32(store.node.0);
-            out.put_u16(store.store);
+            store.encode(out);
             history.encode(out);
         });
         if let Some(Rollback { position, continued }) = &self.rollback {
@@ -148,14 +147,13 @@ impl Greeting {
         let receiver_address = r.u32()?;
         let running_boot = r.u32()?;
         let accepted_boot = r.u32()?;
-        let mut flag = || variant::<bool>(r.u8()?, "greeting flag");
+        let mut flag = || r.variant::<bool>("greeting flag");
         let is_listed = flag()?;
         let is_waiting = flag()?;
         let awaits_reset = flag()?;
         let has_rollback = flag()?;
         let history = History::decode(&mut r)?;
-        let seen =
-            decode_list(&mut r, "histories", 26, |r| Ok((StoreId::new(r.u32()?, r.u16()?), History::decode(r)?)))?;
+        let seen = decode_list(&mut r, "histories", 26, |r| Ok((StoreId::decode(r)?, History::decode(r)?)))?;
         let replica = |r: &mut Reader| Ok((ShardId(r.u32()?), ReplicaId(r.u64()?)));
         let rollback = match has_rollback {
             true => Some(Rollback { position: r.u64()?, continued: decode_list(&mut r, "replicas", 12, replica)? }),

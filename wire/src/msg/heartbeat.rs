@@ -1,6 +1,6 @@
 //! The heartbeat between two stores that share a shard (PROTOCOL.md §6.13). Raft's safety needs none of it.
 
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::ShardId;
 use crate::ring::encoding::decode_list;
@@ -103,8 +103,8 @@ impl StoreHeartbeat {
         let echo_ns = r.u64()?;
         let sync_ns = r.u64()?;
         let delay_ns = r.u64()?;
-        let priority = variant(r.u8()?, "priority")?;
-        let mut flag = || variant::<bool>(r.u8()?, "heartbeat flag");
+        let priority = r.variant("priority")?;
+        let mut flag = || r.variant::<bool>("heartbeat flag");
         let is_link_stalled = flag()?;
         let is_behind = flag()?;
         let is_demoted = flag()?;

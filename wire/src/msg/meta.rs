@@ -94,7 +94,7 @@ pub struct StoreReport {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_undelivered: bool,
     /// The state of the store's file system, if its free space is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceReport>,
     /// The shards whose replicas wait for the tables of their parent, or have not rewritten them yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -121,7 +121,7 @@ pub struct StoreReport {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_ids: bool,
     /// The store's clocks at the time of the report.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub clock: Option<ClockReading>,
 }
 

@@ -1,6 +1,6 @@
 //! Cluster map and status requests, which address a store instead of a shard (PROTOCOL.md §6.3).
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, decode_exact};
 use crate::limits::VERSION_MIN;
 use crate::msg::client::StatusHeader;
 use crate::ring::topology::ClusterMap;
@@ -13,10 +13,7 @@ pub fn encode_map_request(epoch: u64, out: &mut Vec<u8>) {
 
 /// Decodes a map request and returns the epoch of the requester's map.
 pub fn decode_map_request(body: Bytes) -> Result<u64, WireError> {
-    let mut r = Reader::new(body);
-    let epoch = r.u64()?;
-    r.finish()?;
-    Ok(epoch)
+    decode_exact(body, Reader::u64)
 }
 
 /// Appends a map reply to `out`. `map` is `None` if the requester's map is up to date.
@@ -55,5 +52,5 @@ pub fn decode_status_reply(body: Bytes) -> Result<(StatusHeader, String), WireEr
     let (header, _) = StatusHeader::decode(&mut r)?;
     let text = r.into_remaining();
     let json = String::from_utf8(text.to_vec());
-    Ok((header, json.map_err(|_| WireError::InvalidValue { what: "status text", got: text.len() as u64 })?))
+    Ok((header, json.map_err(|_| WireError::invalid("status text", text.len() as u64))?))
 }

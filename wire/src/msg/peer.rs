@@ -1,6 +1,6 @@
 //! Raft messages between stores (PROTOCOL.md §6.4). One frame can batch the messages of many groups.
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, decode_exact, ensure};
 use crate::entry::{ENTRY_HEADER_BYTES, Entry};
 use crate::ids::{Generation, ReplicaId, ShardId};
 use bytes::Bytes;
@@ -179,25 +179,12 @@ impl PeerMessage {
         let round = r.u64()?;
         let from = ReplicaId(r.u64()?);
         let to = ReplicaId(r.u64()?);
-        if flags > 1 {
-            return Err(WireError::invalid("peer flags", flags));
-        }
-        let mut body = Reader::new(r.take(bytes)?);
-        let message = PeerMessage {
-            shard,
-            generation,
-            from,
-            to,
-            term,
-            body: PeerBody::decode(kind, flags == 1, round, &mut body)?,
-        };
-        body.finish()?;
+        ensure(flags <= 1, "peer flags", flags.into())?;
+        let body = decode_exact(r.take(bytes)?, |r| PeerBody::decode(kind, flags == 1, round, r))?;
         // The flag and the round must be zero in message kinds that do not use them.
-        let (_, flag, kept) = message.body.header_fields();
-        if (flag, kept) != (flags == 1, round) {
-            return Err(WireError::invalid("flag or round for peer message kind", kind));
-        }
-        Ok(message)
+        let (_, flag, kept) = body.header_fields();
+        ensure((flag, kept) == (flags == 1, round), "flag or round for peer message kind", kind.into())?;
+        Ok(PeerMessage { shard, generation, from, to, term, body })
     }
 }
 
@@ -265,9 +252,7 @@ impl PeerBody {
                 let commit = r.u64()?;
                 let count = r.u32()? as usize;
                 r.expect_zeros(4)?;
-                if count > r.remaining() / ENTRY_HEADER_BYTES {
-                    return Err(WireError::InvalidValue { what: "entries", got: count as u64 });
-                }
+                ensure(count <= r.remaining() / ENTRY_HEADER_BYTES, "entries", count as u64)?;
                 let entries = (0..count).map(|_| Entry::decode(r)).collect::<Result<_, _>>()?;
                 PeerBody::Append { round, prev_index, prev_term, commit, entries }
             }

@@ -2,7 +2,7 @@
 //!
 //! A *pin* is one replica's state at one index. A read snapshot consists of pins of all shards.
 
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError, decode_exact, variant};
 use crate::entry::check_limit;
 use crate::ids::{ShardId, StoreId};
 use crate::msg::scan::ScanRequest;
@@ -48,9 +48,7 @@ impl PinId {
     /// # Errors
     /// Fails unless the body has 8 bytes.
     pub fn decode(body: Bytes) -> Result<PinId, WireError> {
-        let mut reader = Reader::new(body);
-        let id = PinId(reader.u64()?);
-        reader.finish().map(|()| id)
+        decode_exact(body, Reader::u64).map(PinId)
     }
 }
 
@@ -178,8 +176,7 @@ impl PinReply {
             PinReply::Done => out.put_u8(0),
             PinReply::Pinned { store, index, log_time_ms, wall_ms } => {
                 out.put_u8(1);
-                out.put_u32(store.node.0);
-                out.put_u16(store.store);
+                store.encode(&mut out);
                 [index, log_time_ms, wall_ms].into_iter().for_each(|field| out.put_u64(field));
             }
             PinReply::Refused(refusal) => out.put_u8(refusal as u8),
@@ -196,7 +193,7 @@ impl PinReply {
         let reply = match reader.u8()? {
             0 => PinReply::Done,
             1 => {
-                let store = StoreId::new(reader.u32()?, reader.u16()?);
+                let store = StoreId::decode(&mut reader)?;
                 PinReply::Pinned { store, index: reader.u64()?, log_time_ms: reader.u64()?, wall_ms: reader.u64()? }
             }
             code => PinReply::Refused(variant(code, "pin reply")?),

@@ -3,7 +3,7 @@
 //! Scan pages and long polls share this envelope, and with it the routing, the retries and the confirmation of reads.
 
 use crate::access::Right;
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError};
 use crate::ids::{KeyspaceId, ShardId};
 use crate::msg::client::{ReadLevel, RequestHeader, StatusHeader};
 use bytes::Bytes;
@@ -105,7 +105,7 @@ impl QueryRequest {
         let mut r = Reader::new(body);
         let header = RequestHeader::decode(&mut r)?;
         let code = r.u8()?;
-        let kind = variant(r.u8()?, "query kind")?;
+        let kind = r.variant("query kind")?;
         let keyspace = KeyspaceId(r.u32()?);
         let (level, min_index) = ReadLevel::decode(code, &mut r)?;
         Ok(QueryRequest {

@@ -1,6 +1,6 @@
 //! The payloads of a scan query: one page of one shard (PROTOCOL.md §6.11).
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::check_limit;
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::range::KeyRange;
@@ -68,12 +68,8 @@ impl ScanRequest {
         let flags = reader.u8()?;
         let range = KeyRange::decode(&mut reader)?;
         reader.finish()?;
-        if rows == 0 {
-            return Err(WireError::InvalidValue { what: "number of rows", got: 0 });
-        }
-        if flags & !(KEYS_ONLY | OVERSIZED_START | REVERSE) != 0 {
-            return Err(WireError::invalid("scan flags", flags));
-        }
+        ensure(rows > 0, "number of rows", 0)?;
+        ensure(flags & !(KEYS_ONLY | OVERSIZED_START | REVERSE) == 0, "scan flags", flags.into())?;
         let keys_only = flags & KEYS_ONLY != 0;
         let oversized_start = flags & OVERSIZED_START != 0;
         Ok(ScanRequest { range, rows, bytes, keys_only, oversized_start, reverse: flags & REVERSE != 0 })
@@ -167,9 +163,7 @@ impl ScanReply {
         let key_bytes = reader.u16()?;
         let key = Bytes::copy_from_slice(&reader.take(key_bytes.into())?);
         reader.finish()?;
-        if key.is_empty() && row_bytes != 0 {
-            return Err(WireError::invalid("size of an absent next row", row_bytes));
-        }
+        ensure(!key.is_empty() || row_bytes == 0, "size of an absent next row", row_bytes.into())?;
         Ok(ScanReply { rows, next: (!key.is_empty()).then_some(ScanNext { key, row_bytes }) })
     }
 }

@@ -7,6 +7,7 @@ use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::{Generation, ReplicaId, ShardId};
 use crate::msg::config::Configuration;
+use crate::transaction::{decode_bytes, encode_bytes, encode_list};
 use bytes::Bytes;
 
 /// Maximum size of one table chunk, in bytes.
@@ -120,13 +121,11 @@ impl SnapshotMessage {
                 out.put_u32(*dropped);
                 let mut bytes = Vec::new();
                 config.encode(&mut bytes);
-                out.put_u32(bytes.len() as u32);
-                out.put(&bytes);
-                out.put_u32(tables.len() as u32);
-                for table in tables {
+                encode_bytes(&bytes, out);
+                encode_list(tables, out, |table, out| {
                     out.put(&table.id);
                     out.put_u64(table.bytes);
-                }
+                });
             }
             SnapshotBody::Fetch { table, offset, bytes } => {
                 out.put(table);
@@ -180,8 +179,7 @@ fn decode_offer(r: &mut Reader) -> Result<SnapshotBody, WireError> {
     let log_time_ms = r.u64()?;
     let config_index = r.u64()?;
     let dropped = r.u32()?;
-    let config_bytes = r.u32()? as usize;
-    let config = Configuration::decode(r.take(config_bytes)?)?;
+    let config = Configuration::decode(decode_bytes(r)?)?;
     let count = r.count("tables", 24)?;
     check_limit("tables", count, TABLES_MAX)?;
     let tables = r.items(count, |r| Ok(OfferedTable { id: r.layout()?, bytes: r.u64()? }))?;

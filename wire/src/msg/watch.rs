@@ -3,7 +3,7 @@
 //! A shard numbers the change records of each watched keyspace from 0, without gaps. A poll asks for the changes of a
 //! key range from one record on, and the leader holds it until there are some.
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, decode_exact, ensure};
 use crate::entry::{check_limit, take};
 use crate::ids::KeyspaceId;
 use crate::limits::OPERATIONS_MAX;
@@ -316,9 +316,7 @@ impl WatchedKeyspaces {
 
     /// Decodes the body of an entry.
     pub fn decode_entry(body: Bytes) -> Result<WatchedKeyspaces, WireError> {
-        let mut r = Reader::new(body);
-        let watched = WatchedKeyspaces::decode(&mut r)?;
-        r.finish().map(|()| watched)
+        decode_exact(body, WatchedKeyspaces::decode)
     }
 
     /// Decodes a list, and checks its epoch and its order.
@@ -327,11 +325,8 @@ impl WatchedKeyspaces {
         let count = r.u16()?;
         let flags = r.u16()?;
         check_limit("flags of watch settings", flags.into(), 3)?;
-        let keyspaces = (0..count).map(|_| Ok((KeyspaceId(r.u32()?), WatchSetting::decode(r)?)));
-        let keyspaces: Vec<_> = keyspaces.collect::<Result<_, WireError>>()?;
-        if epoch == 0 || !keyspaces.is_sorted_by(|a, b| a.0 < b.0) {
-            return Err(WireError::InvalidValue { what: "list of watched keyspaces of epoch", got: epoch });
-        }
+        let keyspaces = r.items(count.into(), |r| Ok((KeyspaceId(r.u32()?), WatchSetting::decode(r)?)))?;
+        ensure(epoch != 0 && keyspaces.is_sorted_by(|a, b| a.0 < b.0), "list of watched keyspaces of epoch", epoch)?;
         Ok(WatchedKeyspaces { epoch, keyspaces, has_timers: flags & 1 != 0, has_sweeps: flags & 2 != 0 })
     }
 }

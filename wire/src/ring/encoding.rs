@@ -2,7 +2,7 @@
 
 use crate::access::{NodeKey, Security, TokenInfo, Trust};
 use crate::address::Address;
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError, ensure, variant};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
@@ -122,7 +122,7 @@ impl ClusterMap {
         let flags = r.u8()?;
         ensure(flags & !(PAUSED | HAS_BACKUP | HAS_PREDECESSOR) == 0, "map flags", flags.into())?;
         let paused = flags & PAUSED != 0;
-        let auto_split = variant(r.u8()?, "split flag")?;
+        let auto_split = r.variant("split flag")?;
         let map = ClusterMap {
             version,
             cluster,
@@ -208,10 +208,6 @@ impl ClusterMap {
     }
 }
 
-pub(crate) fn ensure(condition: bool, what: &'static str, got: u64) -> Result<(), WireError> {
-    if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
-}
-
 pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
     assert!(text.len() <= NAME_BYTES_MAX, "name too long: {} bytes", text.len());
     out.put_u8(text.len() as u8);
@@ -264,8 +260,7 @@ fn put_shard(shard: &ShardInfo, out: &mut Vec<u8>) {
     out.put_u64(shard.revision);
     out.put_u8(shard.state as u8);
     encode_list(&shard.replicas, out, |replica, out| {
-        out.put_u32(replica.store.node.0);
-        out.put_u16(replica.store.store);
+        replica.store.encode(out);
         out.put_u64(replica.id.0);
         out.put_u8(replica.role as u8);
     });
@@ -337,17 +332,13 @@ fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
         generation: Generation(r.u32()?),
         start: Position(r.u32()?),
         revision: r.u64()?,
-        state: variant(r.u8()?, "shard state")?,
+        state: r.variant("shard state")?,
         replicas: decode_list(r, "replicas", REPLICA_BYTES, decode_replica)?,
     })
 }
 
 fn decode_replica(r: &mut Reader) -> Result<ReplicaInfo, WireError> {
-    Ok(ReplicaInfo {
-        store: StoreId { node: NodeId(r.u32()?), store: r.u16()? },
-        id: ReplicaId(r.u64()?),
-        role: variant(r.u8()?, "replica role")?,
-    })
+    Ok(ReplicaInfo { store: StoreId::decode(r)?, id: ReplicaId(r.u64()?), role: r.variant("replica role")? })
 }
 
 fn decode_address(r: &mut Reader) -> Result<Option<Address>, WireError> {
@@ -357,7 +348,7 @@ fn decode_address(r: &mut Reader) -> Result<Option<Address>, WireError> {
     }
     // Only the canonical text is valid, so that equal maps have equal encodings.
     let address = text.parse::<Address>().ok().filter(|address| address.to_string() == text);
-    address.map(Some).ok_or(WireError::InvalidValue { what: "address of length", got: text.len() as u64 })
+    address.map(Some).ok_or(WireError::invalid("address of length", text.len() as u64))
 }
 
 pub(crate) fn decode_text(r: &mut Reader, what: &'static str) -> Result<String, WireError> {

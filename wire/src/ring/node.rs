@@ -94,7 +94,7 @@ pub struct NodeProfile {
     pub rack: String,
     pub stores: u16,
     pub versions: Versions,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<NodeKey>,
 }
 

@@ -51,18 +51,20 @@ impl Ring {
 
     /// Returns each node's index once, in clockwise order from `from`. A token exactly at `from` comes first.
     pub fn successors(&self, from: Position) -> impl Iterator<Item = usize> + '_ {
-        let start = self.tokens.partition_point(|t| t.0 < from);
-        let (before, after) = self.tokens.split_at(start);
         let mut seen = vec![false; self.nodes];
-        let indices = after.iter().chain(before).map(|t| t.2);
-        indices.filter(move |&node| !std::mem::replace(&mut seen[node], true))
+        self.token_owners(from).filter(move |&node| !std::mem::replace(&mut seen[node], true))
     }
 
     /// Returns the first node of [`Ring::successors`] for which `accept` is true, without allocating.
     pub fn first_successor(&self, from: Position, accept: impl Fn(usize) -> bool) -> Option<usize> {
+        self.token_owners(from).find(|&node| accept(node))
+    }
+
+    /// Returns the node index of each token, clockwise from `from`.
+    fn token_owners(&self, from: Position) -> impl Iterator<Item = usize> {
         let start = self.tokens.partition_point(|t| t.0 < from);
         let (before, after) = self.tokens.split_at(start);
-        after.iter().chain(before).map(|t| t.2).find(|&node| accept(node))
+        after.iter().chain(before).map(|t| t.2)
     }
 
     /// Returns (position, node index) of every token, clockwise from 0. A token owns the positions after the previous
@@ -72,7 +74,7 @@ impl Ring {
     }
 }
 
-fn is_usable(node: &NodeInfo) -> bool {
+pub(super) fn is_usable(node: &NodeInfo) -> bool {
     node.weight > 0 && node.stores > 0
 }
 

@@ -4,6 +4,7 @@
 //! a store spends its core on heartbeats, because every Raft group sends its own, and writes are no longer batched,
 //! because a log entry belongs to one shard.
 
+use super::placement::is_usable;
 use crate::ids::StoreId;
 use crate::ring::placement::{replica_counts, shard_table};
 use crate::ring::topology::{NodeInfo, PoolInfo};
@@ -117,7 +118,7 @@ fn fits(nodes: &[NodeInfo], pools: &[PoolInfo]) -> bool {
 
 /// Returns the store count of each node that can host replicas.
 fn usable_nodes(nodes: &[NodeInfo]) -> impl Iterator<Item = u64> {
-    nodes.iter().filter(|node| node.weight > 0).map(|node| u64::from(node.stores)).filter(|&stores| stores > 0)
+    nodes.iter().filter(|node| is_usable(node)).map(|node| u64::from(node.stores))
 }
 
 fn usable_stores(nodes: &[NodeInfo]) -> u64 {

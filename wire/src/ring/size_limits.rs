@@ -1,9 +1,9 @@
 //! The size limits of keyspaces, which are the last part of the cluster map (PROTOCOL.md §6.3).
 
-use super::encoding::{decode_list, decode_text, ensure, put_text};
+use super::encoding::{decode_list, decode_text, put_text};
 use super::topology::ClusterMap;
 use crate::access::{Right, TokenInfo};
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::ids::KeyspaceId;
 use crate::transaction::encode_list;
 use std::collections::{BTreeMap, BTreeSet};

@@ -287,8 +287,7 @@ impl ClusterMap {
 
     /// Returns whether `keyspace` existed and has been dropped.
     pub fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
-        let is_listed = || self.keyspaces.binary_search_by_key(&keyspace, |info| info.id).is_ok();
-        keyspace.0 != 0 && keyspace < self.next_keyspace && !is_listed()
+        keyspace.0 != 0 && keyspace < self.next_keyspace && self.keyspace_by_id(keyspace).is_none()
     }
 
     /// Returns the last reset of `store`, if it has had one.

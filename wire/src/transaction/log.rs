@@ -2,7 +2,7 @@
 
 use super::{RangeCondition, Token, decode_command, decode_list, decode_outcome};
 use super::{encode_command, encode_list, encode_outcome};
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::command::{Command, Weight};
 use crate::entry::check_limit;
 use crate::ids::{ClusterId, KeyspaceId, Position, ShardId};
@@ -125,9 +125,7 @@ impl Part {
             let routing = Routing::from_wire(r.layout()?)?;
             decode_command(r, &mut items_left).map(|(keyspace, command)| PartCommand { keyspace, routing, command })
         })?;
-        if !commands.is_sorted_by(|a, b| a.keyspace < b.keyspace) {
-            return Err(WireError::InvalidValue { what: "order of keyspaces", got: commands.len() as u64 });
-        }
+        ensure(commands.is_sorted_by(|a, b| a.keyspace < b.keyspace), "order of keyspaces", commands.len() as u64)?;
         let ranges = decode_list(r, limits::TRANSACTION_RANGES_MAX, RangeCondition::decode)?;
         let part = Part { home, commands, ranges };
         check_limit("value reads", part.weight().value_reads, limits::VALUE_READS_MAX)?;
@@ -256,9 +254,11 @@ impl Record {
         let mut r = Reader::new(body);
         let growth = r.u8()?;
         let records = decode_list(&mut r, limits::OPERATIONS_MAX, Record::decode)?;
-        if records.is_empty() || growth != Growth::of_records(&records) as u8 {
-            return Err(WireError::invalid("growth of an entry", growth));
-        }
+        ensure(
+            !records.is_empty() && growth == Growth::of_records(&records) as u8,
+            "growth of an entry",
+            growth.into(),
+        )?;
         let value_reads = records.iter().filter_map(Record::part).map(|part| part.weight().value_reads).sum();
         check_limit("value reads", value_reads, limits::VALUE_READS_MAX)?;
         r.finish().map(|()| records)

@@ -151,17 +151,17 @@ impl Body {
             Body::Pending => out.put_u8(11),
             Body::Redirect { leader } => {
                 out.put(&[12, u8::from(leader.is_some())]);
-                leader.iter().for_each(|leader| encode_store(*leader, out));
+                leader.iter().for_each(|leader| leader.encode(out));
             }
             Body::Granted => out.put_u8(13),
             Body::Relay { to: store, body } | Body::Relayed { from: store, body } => {
                 out.put_u8(if matches!(self, Body::Relay { .. }) { 14 } else { 15 });
-                encode_store(*store, out);
+                store.encode(out);
                 body.encode(out);
             }
             Body::NoLink { to } => {
                 out.put_u8(16);
-                encode_store(*to, out);
+                to.encode(out);
             }
         }
     }
@@ -198,15 +198,6 @@ impl Message {
     }
 }
 
-fn encode_store(store: StoreId, out: &mut Vec<u8>) {
-    out.put_u32(store.node.0);
-    out.put_u16(store.store);
-}
-
-fn decode_store(r: &mut Reader) -> Result<StoreId, WireError> {
-    Ok(StoreId::new(r.u32()?, r.u16()?))
-}
-
 fn decode_body(r: &mut Reader, is_inner: bool) -> Result<Body, WireError> {
     Ok(match r.u8()? {
         1 => Body::Probe,
@@ -224,11 +215,11 @@ fn decode_body(r: &mut Reader, is_inner: bool) -> Result<Body, WireError> {
         9 => Body::Resolved,
         10 => Body::Inquire,
         11 => Body::Pending,
-        12 => Body::Redirect { leader: if decode_flag(r)? { Some(decode_store(r)?) } else { None } },
+        12 => Body::Redirect { leader: if decode_flag(r)? { Some(StoreId::decode(r)?) } else { None } },
         13 => Body::Granted,
-        14 if !is_inner => Body::Relay { to: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
-        15 if !is_inner => Body::Relayed { from: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
-        16 if !is_inner => Body::NoLink { to: decode_store(r)? },
+        14 if !is_inner => Body::Relay { to: StoreId::decode(r)?, body: Box::new(decode_body(r, true)?) },
+        15 if !is_inner => Body::Relayed { from: StoreId::decode(r)?, body: Box::new(decode_body(r, true)?) },
+        16 if !is_inner => Body::NoLink { to: StoreId::decode(r)? },
         got => return Err(WireError::invalid("transaction message", got)),
     })
 }

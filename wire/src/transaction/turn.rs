@@ -3,7 +3,7 @@
 //! The reply is a [`QueueReply`](crate::msg::lock::QueueReply).
 
 use super::{decode_bytes, decode_flag, decode_list, encode_bytes, encode_list};
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::limits;
 use crate::msg::watch::POLL_WAIT_MS;
@@ -74,7 +74,7 @@ impl Reservation {
     pub fn decode(payload: Bytes) -> Result<Reservation, WireError> {
         let mut r = Reader::new(payload);
         let request = Reservation {
-            step: variant(r.u8()?, "turn step")?,
+            step: r.variant("turn step")?,
             writes: decode_flag(&mut r)?,
             is_alone: decode_flag(&mut r)?,
             owner: r.u64()?,

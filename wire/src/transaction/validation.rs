@@ -4,7 +4,7 @@
 //! values at one instant. A read-only transaction therefore needs no log entry.
 
 use super::{decode_bytes, decode_flag, decode_list, encode_bytes, encode_list};
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::limits;
 use bytes::Bytes;
 
@@ -44,9 +44,7 @@ pub fn decode_request(payload: Bytes) -> Result<Vec<(Bytes, Observation)>, WireE
         let key = decode_bytes(r)?;
         let is_present = decode_flag(r)?;
         let number = r.u64()?;
-        if !(1..=limits::KEY_BYTES_MAX).contains(&key.len()) {
-            return Err(WireError::InvalidValue { what: "key bytes", got: key.len() as u64 });
-        }
+        ensure((1..=limits::KEY_BYTES_MAX).contains(&key.len()), "key bytes", key.len() as u64)?;
         Ok((key, if is_present { Observation::Version(number) } else { Observation::AbsentAt(number) }))
     })?;
     r.finish().map(|()| keys)

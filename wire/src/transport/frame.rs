@@ -3,7 +3,7 @@
 //! A message that does not fit in one frame is split into chunks with the same message ID. [`Decoder`] reassembles
 //! them.
 
-use crate::codec::{Put, WireError, check_zeros, variant};
+use crate::codec::{Put, WireError, check_zeros, ensure, variant};
 use crate::entry::{check_crc, check_limit};
 use crate::limits;
 use bytes::{Buf, Bytes, BytesMut};
@@ -283,6 +283,7 @@ struct OpenChunk {
 /// Once drained with [`Decoder::next`], it holds at most one incomplete frame and `budget` bytes of partial messages.
 /// The first chunk of a message charges the full message length to the budget, but memory is allocated only as bytes
 /// arrive.
+#[derive(Default)]
 pub struct Decoder {
     /// Copied input that precedes `latest`: the start of an incomplete frame, or earlier input that was not consumed.
     buffered: BytesMut,
@@ -303,17 +304,7 @@ pub struct Decoder {
 impl Decoder {
     /// Creates a decoder that accepts partial messages with a total length of at most `budget` bytes.
     pub fn new(budget: usize) -> Decoder {
-        Decoder {
-            buffered: BytesMut::new(),
-            latest: Bytes::new(),
-            partial: BTreeMap::new(),
-            open_chunk: None,
-            reserved: 0,
-            budget,
-            awaited_frame: None,
-            refused: BTreeSet::new(),
-            skip_bytes: 0,
-        }
+        Decoder { budget, ..Decoder::default() }
     }
 
     /// Returns whether a chunked message has started but is not complete.
@@ -400,9 +391,7 @@ impl Decoder {
             body.advance(FRAME_HEADER_BYTES);
             check_crc("frame body", header.body_crc.get(), crate::checksum(&body))?;
             let kind = Kind::from_u8(header.kind)?;
-            if header.body_bytes != header.message_bytes {
-                return Err(WireError::invalid("message bytes", header.message_bytes.get()));
-            }
+            ensure(header.body_bytes == header.message_bytes, "message bytes", header.message_bytes.get().into())?;
             return Ok(Some(Message { kind, id: header.id.get(), body }));
         }
     }
@@ -487,9 +476,8 @@ impl Decoder {
         let partial = self.partial.get(&id).filter(|it| (it.kind, it.total_bytes) == (kind, total_bytes));
         let start = partial.ok_or(bad_flags)?.bytes.len();
         check_limit("message bytes", start + body_bytes, total_bytes)?;
-        if (header.flags == FLAG_CONTINUED) != (start + body_bytes == total_bytes) {
-            return Err(WireError::InvalidValue { what: "message bytes", got: total_bytes as u64 });
-        }
+        let is_last = header.flags == FLAG_CONTINUED;
+        ensure(is_last == (start + body_bytes == total_bytes), "message bytes", total_bytes as u64)?;
         self.open_chunk = Some(OpenChunk { id, range: start..start + body_bytes, crc: header.body_crc.get() });
         self.awaited_frame = None;
         self.skip_bytes = FRAME_HEADER_BYTES;

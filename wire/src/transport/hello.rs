@@ -2,9 +2,9 @@
 
 use crate::access::Token;
 use crate::address::Address;
-use crate::codec::{WireError, check_zeros, variant};
+use crate::codec::{WireError, check_zeros, ensure, variant};
 use crate::entry::check_crc;
-use crate::ids::{ClientId, ClusterId, NodeId, StoreId};
+use crate::ids::{ClientId, ClusterId, StoreId};
 use crate::protocol::{SUPPORTED, Versions, negotiate};
 use crate::ring::topology::ClusterMap;
 use std::fmt;
@@ -251,17 +251,15 @@ impl Hello {
         if layout.status != HandshakeStatus::None as u8 {
             check_zeros(&layout.token)?;
         }
-        if layout.flags != 0 {
-            return Err(WireError::invalid("hello flags", layout.flags));
-        }
+        ensure(layout.flags == 0, "hello flags", layout.flags.into())?;
         Ok(Hello {
             versions,
             cluster: ClusterId(layout.cluster),
             role: variant(layout.role, "role")?,
             status: variant(layout.status, "handshake status")?,
             link: variant(layout.link, "link")?,
-            from: StoreId { node: NodeId(layout.from_node.get()), store: layout.from_store.get() },
-            target: StoreId { node: NodeId(layout.target_node.get()), store: layout.target_store.get() },
+            from: StoreId::new(layout.from_node.get(), layout.from_store.get()),
+            target: StoreId::new(layout.target_node.get(), layout.target_store.get()),
             client: ClientId(layout.client),
             epoch: layout.epoch.get(),
             token: (layout.token != [0; 32]).then(|| Token::from_bytes(layout.token)),

@@ -1,5 +1,6 @@
 //! Identifier newtypes, and the time value passed to protocol code.
 
+use crate::codec::{Put, Reader, WireError};
 use crate::hex;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -117,6 +118,17 @@ impl StoreId {
     /// Returns the ID of store number `store` on node `node`.
     pub const fn new(node: u32, store: u16) -> StoreId {
         StoreId { node: NodeId(node), store }
+    }
+
+    /// Appends the node ID and the store number, which take 6 bytes.
+    pub fn encode(self, out: &mut Vec<u8>) {
+        out.put_u32(self.node.0);
+        out.put_u16(self.store);
+    }
+
+    /// Reads what [`StoreId::encode`] has written.
+    pub fn decode(r: &mut Reader) -> Result<StoreId, WireError> {
+        Ok(StoreId::new(r.u32()?, r.u16()?))
     }
 }
 

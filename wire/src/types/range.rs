@@ -1,6 +1,6 @@
 //! Ranges of keys, for scans and watches.
 
-use crate::codec::{Put, Reader, WireError, variant};
+use crate::codec::{Put, Reader, WireError, ensure};
 use crate::entry::check_limit;
 use crate::limits::KEY_BYTES_MAX;
 use crate::ring::hash::Routing;
@@ -91,10 +91,11 @@ impl KeyRange {
             r.take(bytes)
         };
         let start = take(r)?;
-        let has_end: bool = variant(r.u8()?, "range end flag")?;
+        let has_end: bool = r.variant("range end flag")?;
         let end = has_end.then(|| take(r)).transpose()?;
         let range = KeyRange { start, end };
-        if range.is_inverted() { Err(WireError::InvalidValue { what: "range order", got: 0 }) } else { Ok(range) }
+        ensure(!range.is_inverted(), "range order", 0)?;
+        Ok(range)
     }
 }
 

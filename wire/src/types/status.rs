@@ -1,9 +1,10 @@
 //! Reply status codes, and the outcome that each one implies for an operation (PROTOCOL.md §6.6).
 
+use crate::codec::variant;
 use std::fmt;
 
 /// Status of a request or of one operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, zerocopy::TryFromBytes)]
 #[repr(u8)]
 pub enum Status {
     /// The request succeeded.
@@ -84,45 +85,9 @@ pub enum Outcome {
 }
 
 impl Status {
-    /// All status codes, in numeric order.
-    pub const ALL: [Status; 32] = [
-        Status::Ok,
-        Status::NotLeader,
-        Status::Moved,
-        Status::Busy,
-        Status::Expired,
-        Status::ExpiryWindow,
-        Status::StaleSequence,
-        Status::DiskFull,
-        Status::StoreFailed,
-        Status::Unknown,
-        Status::Malformed,
-        Status::TooLarge,
-        Status::Unreadable,
-        Status::ResultEvicted,
-        Status::UnknownKeyspace,
-        Status::Starting,
-        Status::IdentityConflict,
-        Status::Aborted,
-        Status::WrongMode,
-        Status::BadQuorum,
-        Status::BadContext,
-        Status::ObjectFull,
-        Status::Underreplicated,
-        Status::NoQuorum,
-        Status::ContextAhead,
-        Status::Overflow,
-        Status::Forbidden,
-        Status::PinLost,
-        Status::Locked,
-        Status::ParticipantDown,
-        Status::OverLimit,
-        Status::RetryUnsafe,
-    ];
-
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
     pub fn from_u8(v: u8) -> Option<Status> {
-        Status::ALL.get(usize::from(v)).copied()
+        variant(v, "status").ok()
     }
 
     /// Returns the outcome of the attempt that received this status.

@@ -86,6 +86,19 @@ pub fn variant<T: TryFromBytes>(code: u8, what: &'static str) -> Result<T, WireE
     T::try_read_from_bytes(&[code]).map_err(|_| WireError::invalid(what, code))
 }
 
+/// Fails with [`WireError::InvalidValue`] unless `condition` holds.
+#[inline]
+pub(crate) fn ensure(condition: bool, what: &'static str, got: u64) -> Result<(), WireError> {
+    if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
+}
+
+/// Decodes `bytes` with `decode`, and fails if that leaves any bytes unread.
+pub fn decode_exact<T>(bytes: Bytes, decode: impl FnOnce(&mut Reader) -> Result<T, WireError>) -> Result<T, WireError> {
+    let mut r = Reader::new(bytes);
+    let decoded = decode(&mut r)?;
+    r.finish().map(|()| decoded)
+}
+
 /// Appends the JSON text of `message` to `out`.
 pub(crate) fn encode_json(message: &impl serde::Serialize, out: &mut Vec<u8>) {
     serde_json::to_writer(out, message)
@@ -154,15 +167,21 @@ impl Reader {
     }
     /// Reads a little-endian `u16`.
     pub fn u16(&mut self) -> Result<u16, WireError> {
-        Ok(self.layout::<zerocopy::little_endian::U16>()?.get())
+        self.layout().map(u16::from_le_bytes)
     }
     /// Reads a little-endian `u32`.
     pub fn u32(&mut self) -> Result<u32, WireError> {
-        Ok(self.layout::<zerocopy::little_endian::U32>()?.get())
+        self.layout().map(u32::from_le_bytes)
     }
     /// Reads a little-endian `u64`.
     pub fn u64(&mut self) -> Result<u64, WireError> {
-        Ok(self.layout::<zerocopy::little_endian::U64>()?.get())
+        self.layout().map(u64::from_le_bytes)
+    }
+
+    /// Reads one byte as a `bool` or as a variant of an enum. `what` names the field in the error.
+    #[inline]
+    pub fn variant<T: TryFromBytes>(&mut self, what: &'static str) -> Result<T, WireError> {
+        variant(self.u8()?, what)
     }
     /// Reads a `u32` count of items that take at least `min_bytes` each. `what` names the count in errors.
     ///
@@ -195,13 +214,8 @@ impl Reader {
     }
     /// Ends decoding, and fails if unread bytes remain.
     pub fn finish(self) -> Result<(), WireError> {
-        expect_end(self.remaining())
+        ensure(self.remaining() == 0, "number of trailing bytes", self.remaining() as u64)
     }
-}
-
-/// Fails if `left`, the number of unread bytes, is not zero.
-pub(crate) fn expect_end(left: usize) -> Result<(), WireError> {
-    if left == 0 { Ok(()) } else { Err(WireError::InvalidValue { what: "number of trailing bytes", got: left as u64 }) }
 }
 
 /// Fails unless all of the reserved `bytes` are zero.

@@ -45,13 +45,14 @@ fn codes_of_release_0_3_keep_their_meaning() {
         11:AdminReply 12:Progress 13:Query 14:QueryReply 16:Peer 17:Snapshot 18:Meta 19:Eventual 20:EventualReply \
         21:Replication 22:Heartbeat 23:Greeting 24:Transaction";
     assert!(kinds.join(" ").starts_with(frozen), "{kinds:?}");
-    let statuses = Status::ALL.map(|status| format!("{status:?}"));
+    let all_statuses = || (0..=u8::MAX).filter_map(Status::from_u8);
+    let statuses = Vec::from_iter(all_statuses().map(|status| format!("{status:?}")));
     let frozen = "Ok NotLeader Moved Busy Expired ExpiryWindow StaleSequence DiskFull StoreFailed Unknown Malformed \
         TooLarge Unreadable ResultEvicted UnknownKeyspace Starting IdentityConflict Aborted WrongMode BadQuorum \
         BadContext ObjectFull Underreplicated NoQuorum ContextAhead Overflow Forbidden \
         PinLost Locked ParticipantDown OverLimit RetryUnsafe";
     assert!(statuses.join(" ").starts_with(frozen), "{statuses:?}");
-    assert!((0..).zip(Status::ALL).all(|(code, status)| status as u8 == code));
+    assert!((0..).zip(all_statuses()).all(|(code, status)| status as u8 == code));
 
     use EntryKind as E;
     let entries = [E::Empty, E::Operations, E::Configuration, E::AdvanceTime, E::Map, E::Watch, E::Objects, E::Split];

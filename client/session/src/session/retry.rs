@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn retryable_statuses_never_give_up() {
-        for status in Status::ALL {
+        for status in (0..=u8::MAX).filter_map(Status::from_u8) {
             if status.is_retryable() {
                 assert_ne!(retry_decision(status), RetryDecision::GiveUp, "{status:?}");
             }
