@@ -171,30 +171,6 @@ impl BlockCache {
         CacheReader { cache: self, entries: self.entries.borrow() }
     }
 
-    fn try_insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
-        let mut entries = self.entries.borrow_mut();
-        entries.remove_some_orphans();
-        let budget = self.budget_bytes();
-        let weight = weight(block);
-        if table.1.is_cached(number) || weight > budget / 8 {
-            return;
-        }
-        let is_full = entries.bytes() + SLOT_WEIGHT > budget;
-        if is_full && !self.should_admit(table.1, number) {
-            return;
-        }
-        let key = (table.0, number as u64);
-        entries.remove(key);
-        let evicts = entries.bytes() + weight > budget;
-        entries.evict_to(budget - weight);
-        entries.insert(key, table.1, block);
-        if evicts {
-            // Without a hit, the new block could be the next victim.
-            entries.hit(key);
-        }
-        assert!(entries.bytes() <= budget, "block cache exceeds its budget");
-    }
-
     /// Admission policy of a full cache: admits a block only if it missed in this or the previous generation too.
     ///
     /// A generation lasts for as many misses as the cache has capacity for blocks. Inserting every block would add CPU
@@ -271,7 +247,27 @@ impl BlockSource for BlockCache {
     }
 
     fn insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
-        self.try_insert(table, number, block);
+        let mut entries = self.entries.borrow_mut();
+        entries.remove_some_orphans();
+        let budget = self.budget_bytes();
+        let weight = weight(block);
+        if table.1.is_cached(number) || weight > budget / 8 {
+            return;
+        }
+        let is_full = entries.bytes() + SLOT_WEIGHT > budget;
+        if is_full && !self.should_admit(table.1, number) {
+            return;
+        }
+        let key = (table.0, number as u64);
+        entries.remove(key);
+        let evicts = entries.bytes() + weight > budget;
+        entries.evict_to(budget - weight);
+        entries.insert(key, table.1, block);
+        if evicts {
+            // Without a hit, the new block could be the next victim.
+            entries.hit(key);
+        }
+        assert!(entries.bytes() <= budget, "block cache exceeds its budget");
     }
 }
 

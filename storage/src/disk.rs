@@ -232,14 +232,6 @@ impl DiskBuf {
         }
         DiskBuf(buf)
     }
-    /// Returns the length in bytes, a multiple of [`ALIGN`].
-    pub fn len(&self) -> usize {
-        self.0.len() * ALIGN
-    }
-    /// Returns true if the length is 0.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }
 
 /// Size of the largest pooled small buffer, in pages. A table block usually spans 2 pages.

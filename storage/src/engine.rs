@@ -204,13 +204,8 @@ impl EngineStats {
 }
 
 /// Handle to a storage engine. Clones share one engine, which is confined to one thread.
+#[derive(Clone)]
 pub struct Engine<D: Disk>(pub(crate) Rc<EngineState<D>>);
-
-impl<D: Disk> Clone for Engine<D> {
-    fn clone(&self) -> Engine<D> {
-        Engine(self.0.clone())
-    }
-}
 
 pub(crate) struct EngineState<D: Disk> {
     pub(crate) disk: D,
@@ -237,11 +232,8 @@ pub(crate) struct EngineState<D: Disk> {
     admission: RefCell<Admission>,
     /// Memtable usage beyond the budget, as a fraction of the budget, when the write delay was last computed.
     memtable_fill: Cell<f64>,
-    pub(crate) flushes: Cell<u64>,
-    pub(crate) flushed_bytes: Cell<u64>,
-    pub(crate) compacted_bytes: Cell<u64>,
-    pub(crate) compactions: Cell<u64>,
-    pub(crate) failures: Cell<u64>,
+    /// The counts of flushes, compactions, their bytes and their failures. [`Engine::stats`] fills in the other fields.
+    pub(crate) job_stats: RefCell<EngineStats>,
     /// See [`Engine::set_table_bytes_max`].
     pub(crate) table_bytes_max: Cell<u64>,
     pub(crate) skipped_entries: Rc<Cell<u64>>,
@@ -311,11 +303,7 @@ impl<D: Disk> Engine<D> {
             due_runs: Cell::default(),
             admission: RefCell::default(),
             memtable_fill: Cell::default(),
-            flushes: Cell::new(0),
-            flushed_bytes: Cell::new(0),
-            compacted_bytes: Cell::new(0),
-            compactions: Cell::new(0),
-            failures: Cell::new(0),
+            job_stats: RefCell::default(),
             table_bytes_max: Cell::new(u64::MAX),
             skipped_entries: Rc::default(),
             trees: RefCell::default(),
@@ -452,15 +440,10 @@ impl<D: Disk> Engine<D> {
             last_level_bytes: sizes.total - sizes.upper,
             debt_bytes: sizes.debt,
             mapped_bytes: state.context.budget.used_bytes() as u64,
-            flushed_bytes: state.flushed_bytes.get(),
-            compacted_bytes: state.compacted_bytes.get(),
-            flushes: state.flushes.get(),
-            compactions: state.compactions.get(),
-            failures: state.failures.get(),
             skipped_entries: state.skipped_entries.get(),
             obsolete_files: state.context.obsolete.len(),
             manifest_bytes: state.manifest.bytes(),
-            ..EngineStats::default()
+            ..*state.job_stats.borrow()
         };
         for tree in state.trees.borrow().values() {
             let version = tree.levels.version();
@@ -633,7 +616,7 @@ impl<D: Disk> EngineState<D> {
 
     /// Records a write of `bytes` of keys and values, by which a memtable has grown by `grown_bytes`.
     pub(crate) fn count_written(&self, bytes: usize, grown_bytes: isize) {
-        self.new_write_bytes.set(self.new_write_bytes.get() + bytes as u64);
+        self.new_write_bytes.update(|new_write_bytes| new_write_bytes + bytes as u64);
         self.count_memtable(grown_bytes);
     }
 

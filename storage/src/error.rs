@@ -246,7 +246,7 @@ pub enum StorageError {
 }
 
 /// Creates a [`StorageError::Corruption`] for the data at `offset` of `path`.
-pub(crate) fn corruption(
+pub fn corruption(
     path: &str,
     offset: u64,
     expected: impl std::fmt::Display,
@@ -255,8 +255,17 @@ pub(crate) fn corruption(
     StorageError::Corruption { path: path.to_owned(), offset, expected: expected.to_string(), got: got.to_string() }
 }
 
+/// Reports corruption at `offset` of `path` unless the computed checksum `got` equals the stored one.
+#[inline]
+pub(crate) fn check_crc(path: &str, offset: u64, expected: u32, got: u32) -> Result<(), StorageError> {
+    if expected == got {
+        return Ok(());
+    }
+    Err(corruption(path, offset, format!("crc {expected:#010x}"), format!("{got:#010x}")))
+}
+
 /// Checks that the format `version` of the file `path` is among the `readable` ones.
-pub(crate) fn check_version(path: &str, version: u16, readable: RangeInclusive<u16>) -> Result<(), StorageError> {
+pub fn check_version(path: &str, version: u16, readable: RangeInclusive<u16>) -> Result<(), StorageError> {
     let got = u32::from(version);
     let oldest = u32::from(*readable.start());
     let newest = u32::from(*readable.end());

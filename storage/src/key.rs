@@ -84,10 +84,23 @@ pub(crate) fn encode_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(key.1);
 }
 
+/// Like [`encode_key`], into a new vector.
+pub(crate) fn encoded_key(key: TreeKey<'_>) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(KEYSPACE_BYTES + key.1.len());
+    encode_key(key, &mut encoded);
+    encoded
+}
+
 /// Splits an encoded key, such as a bound of a [`KeyRange`]. Returns `None` if it is shorter than a keyspace ID.
 pub fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
     let (keyspace, key) = encoded.split_first_chunk::<KEYSPACE_BYTES>()?;
     Some((KeyspaceId(u32::from_be_bytes(*keyspace)), key))
+}
+
+/// Returns the number of leading bytes that `a` and `b` have in common.
+#[inline]
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// A predicate that returns whether a tree owns a key.
@@ -152,12 +165,12 @@ impl KeyRange {
 
     /// Returns the range of keys in `keyspace` that start with `prefix`.
     pub fn prefix(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange {
-        let mut start = Vec::new();
-        encode_key((keyspace, prefix), &mut start);
+        let start = encoded_key((keyspace, prefix));
         KeyRange { end: successor(start.clone()), start }
     }
 
     /// Returns whether `key` is in the range.
+    #[cfg(test)]
     pub fn contains(&self, key: TreeKey<'_>) -> bool {
         !self.starts_after(key) && self.is_below_end(key)
     }

@@ -31,6 +31,7 @@ const CURRENT: &str = "CURRENT";
 const MANIFEST: &str = "MANIFEST-";
 
 /// A handle to the manifest of a store. Clones refer to the same manifest.
+#[derive(Clone)]
 pub struct Manifest<D: Disk>(Rc<Inner<D>>);
 
 struct Inner<D: Disk> {
@@ -68,12 +69,6 @@ struct OpenManifest<D: Disk> {
     size: u64,
 }
 
-impl<D: Disk> Clone for Manifest<D> {
-    fn clone(&self) -> Manifest<D> {
-        Manifest(self.0.clone())
-    }
-}
-
 /// An exclusive lock on the manifest. Only its holder can change the manifest.
 pub struct Edit<D: Disk> {
     manifest: Rc<Inner<D>>,
@@ -102,13 +97,7 @@ impl<D: Disk> Manifest<D> {
         let prepared = names.iter().filter_map(|name| parse_number(name, "CURRENT-"));
         let manifests = names.iter().filter_map(|name| parse_number(name, MANIFEST));
         let number = manifests.clone().chain(prepared).max().unwrap_or(0);
-        let loaded = match names.iter().any(|name| name == CURRENT) {
-            true => Some(LoadedManifest::read(&disk, dir).await?),
-            false if has_tables => {
-                return Err(corruption(&join(dir, CURRENT), 0, "a CURRENT file, because SSTables exist", "no file"));
-            }
-            false => None,
-        };
+        let loaded = LoadedManifest::read(&disk, dir, &names, has_tables).await?;
         let trees = loaded.as_ref().map(|loaded| loaded.trees.clone()).unwrap_or_default();
         let files = manifests.collect();
         let mut counter = number;
@@ -360,8 +349,19 @@ struct LoadedManifest {
 }
 
 impl LoadedManifest {
-    async fn read<D: Disk>(disk: &D, dir: &str) -> Result<LoadedManifest, StorageError> {
+    /// Reads the manifest that `CURRENT` names. `names` are the files in `dir`. Only a store without tables may lack
+    /// `CURRENT`, and the result is then `None`.
+    async fn read<D: Disk>(
+        disk: &D,
+        dir: &str,
+        names: &[String],
+        has_tables: bool,
+    ) -> Result<Option<LoadedManifest>, StorageError> {
         let path = join(dir, CURRENT);
+        if !names.iter().any(|name| name == CURRENT) {
+            let expected = "a CURRENT file, because SSTables exist";
+            return if has_tables { Err(corruption(&path, 0, expected, "no file")) } else { Ok(None) };
+        }
         let current = Current::decode(&read_file(disk, &path).await?, &path)?;
         let path = join(dir, &format!("{MANIFEST}{:016x}", current.number));
         let bytes = match read_file(disk, &path).await {
@@ -374,7 +374,7 @@ impl LoadedManifest {
         let range = recovered.last_range;
         let mut last = DiskBuf::zeroed((range.len() + ALIGN).min(bytes.len() - range.start));
         last[..range.len()].copy_from_slice(&bytes[range.clone()]);
-        Ok(LoadedManifest { path, trees: recovered.trees, last_edit: (range.start as u64, last) })
+        Ok(Some(LoadedManifest { path, trees: recovered.trees, last_edit: (range.start as u64, last) }))
     }
 
     /// Makes the loaded state durable without allocating space.

@@ -24,15 +24,16 @@ pub mod reader;
 pub mod verify;
 pub mod writer;
 
+use ringkv_wire::hex;
 use std::fmt;
 
 /// A random 128-bit ID that identifies a table for its whole lifetime and seeds its checksums.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TableId(pub [u8; 16]);
 
 impl fmt::Display for TableId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|b| write!(f, "{b:02x}"))
+        f.write_str(&hex::encode(&self.0))
     }
 }
 

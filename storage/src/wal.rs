@@ -293,6 +293,7 @@ impl WalStats {
 }
 
 /// A handle to a write-ahead log. Clones refer to the same WAL.
+#[derive(Clone)]
 pub struct Wal<D: Disk> {
     shared: Rc<Shared<D>>,
 }
@@ -304,12 +305,6 @@ struct Shared<D: Disk> {
     state: RefCell<State<D>>,
     /// Retired segments that await recycling, and the progress of preallocation.
     retired: RefCell<reclaim::SegmentPool<D::File>>,
-}
-
-impl<D: Disk> Clone for Wal<D> {
-    fn clone(&self) -> Wal<D> {
-        Wal { shared: self.shared.clone() }
-    }
 }
 
 impl<D: Disk> Wal<D> {
@@ -414,11 +409,6 @@ impl<D: Disk> Wal<D> {
         Ok(needed.try_for_each(|handle| state.disk.check_path(&handle.path, Some(&handle.file)))?)
     }
 
-    /// Returns whether [`Wal::maintain`] has work to do. Appends and [`Wal::set_flushed_index`] can create such work.
-    pub fn needs_maintenance(&self) -> bool {
-        reclaim::needs_maintenance(&self.shared.state.borrow(), &self.shared.retired.borrow())
-    }
-
     /// Prepares the next segments ahead of time and recycles segments that are no longer needed.
     ///
     /// Call this every few milliseconds while [`Wal::needs_maintenance`] returns true. Calls must not overlap.
@@ -450,19 +440,6 @@ impl<D: Disk> Wal<D> {
     pub fn position(&self) -> u64 {
         let state = self.shared.state.borrow();
         reclaim::position(&state, state.next_position())
-    }
-
-    /// Returns the position of each shard's oldest unflushed entries, oldest first. Fully flushed shards are omitted.
-    pub fn oldest_unflushed(&self) -> Vec<Unflushed> {
-        reclaim::oldest_unflushed(&self.shared.state.borrow())
-    }
-
-    /// Returns the shards that pin segments older than the newest `retention_bytes` of the WAL.
-    ///
-    /// Each shard comes with the index up to which it must be flushed to release those segments. On a full disk, every
-    /// segment except the current one counts as too old.
-    pub fn unflushed_beyond(&self, retention_bytes: u64) -> Vec<(ShardId, u64)> {
-        reclaim::unflushed_beyond(&self.shared.state.borrow(), retention_bytes)
     }
 
     /// Asks the WAL to copy a shard's unflushable entries to the next segment, so that they stop pinning older
@@ -509,7 +486,7 @@ impl<D: Disk> Wal<D> {
         let state = self.shared.state.borrow();
         let prepared_bytes: u64 = state.prepared.iter().map(|handle| handle.capacity()).sum();
         let (free_bytes, total_bytes) = state.segment_space();
-        (free_bytes + prepared_bytes).saturating_sub(total_bytes / 2 + state.queued_bytes() as u64)
+        (free_bytes + prepared_bytes).saturating_sub(total_bytes / 2 + state.queued_bytes as u64)
     }
 
     /// Fails all pending and later appends. The future resolves once no write is in flight, so that the same process
@@ -528,12 +505,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the total size, in bytes, of appended entries that are not yet in a batch.
     pub fn queued_bytes(&self) -> usize {
-        self.shared.state.borrow().queued_bytes()
-    }
-
-    /// Returns the current statistics.
-    pub fn stats(&self) -> WalStats {
-        reclaim::stats(&self.shared.state.borrow())
+        self.shared.state.borrow().queued_bytes
     }
 
     /// Returns the size of the segment that is being preallocated, which [`WalStats::bytes`] does not include.
@@ -542,6 +514,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns the error that poisoned the WAL, if any.
+    #[cfg(test)]
     pub fn poison_error(&self) -> Option<StorageError> {
         self.shared.state.borrow().poison_error()
     }

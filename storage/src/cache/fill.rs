@@ -3,7 +3,7 @@
 //! A flush or a compaction caches its blocks while it writes them. The table is not open then, so its blocks are stored
 //! under a provisional ID until [`BlockCache::adopt`] gives them to the open table.
 
-use super::{BlockCache, BlockSlots, SLOT_BYTES, heap_weight};
+use super::{BlockCache, BlockSlots, BlockSource, SLOT_BYTES, heap_weight};
 use crate::sst::block::Block;
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl BlockCache {
     /// Inserts a block that nobody has asked for, unless that would evict another one.
     pub(crate) fn fill(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
         if block.raw().len() <= self.fill_bytes_max() {
-            self.try_insert(table, number, block);
+            self.insert(table, number, block);
         }
     }
 

@@ -489,15 +489,12 @@ fn push_down(tables: &[TableMeta<'_>], table: &TableMeta<'_>, options: &Compacti
     let older =
         |t: &&TableMeta<'_>| t.level > level && (overlap(t, table) || below.iter().any(|input| overlap(input, t)));
     let bottommost = !tables.iter().any(|t| older(&t));
-    let input_bytes = table.bytes + total_bytes(&below);
+    let merge = Compaction::merge(&[&below[..], &[table]].concat(), level);
     Some(Compaction {
-        inputs: below.iter().map(|t| t.number).chain([table.number]).collect(),
-        level,
-        run: 0,
         bottommost,
         trivial_move: below.is_empty() && (table.tombstones == 0 || !bottommost),
-        table_bytes: output_table_bytes(tables, level, input_bytes, options),
-        input_bytes,
+        table_bytes: output_table_bytes(tables, level, merge.input_bytes, options),
+        ..merge
     })
 }
 

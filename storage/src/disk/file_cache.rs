@@ -10,13 +10,14 @@
 use crate::disk::OpenMode;
 use crate::disk::files::{OpenFile, Root};
 use crate::error::{DiskError, is_exhausted};
+use crate::util::lock;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The cache uses at most this fraction of the process's descriptors. Sockets and the application need the rest.
 const CACHE_DIVISOR: u64 = 4;
@@ -240,11 +241,6 @@ impl Queue {
         }
         None
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No critical section can panic halfway.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -178,14 +178,12 @@ impl Root {
 
     /// Returns the space of the file system that an unprivileged user may fill, in bytes.
     pub fn free_bytes(&self) -> Option<u64> {
-        let stats = rustix::fs::statvfs(&self.path).ok().filter(|stats| stats.f_blocks > 0)?;
-        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+        disk_bytes(&self.path).map(|[free_bytes, _]| free_bytes)
     }
 
     /// Returns the size of the file system, in bytes.
     pub fn total_bytes(&self) -> Option<u64> {
-        let stats = rustix::fs::statvfs(&self.path).ok().filter(|stats| stats.f_blocks > 0)?;
-        Some(stats.f_blocks.saturating_mul(stats.f_frsize))
+        disk_bytes(&self.path).map(|[_, total_bytes]| total_bytes)
     }
 
     /// Removes a file.
@@ -231,6 +229,12 @@ pub fn supports_direct_io(dir: &Path) -> bool {
         // On a full disk the probe is inconclusive. Assume support, which most file systems have.
         Err(error) => matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded),
     }
+}
+
+/// Returns the free and the total size of the file system of `dir`, if it tells them.
+pub fn disk_bytes(dir: &Path) -> Option<[u64; 2]> {
+    let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
 }
 
 impl OpenFile {

@@ -24,7 +24,7 @@ static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 /// It is writable only because loading then copies its pages. A shared page would follow another program's write to the
 /// file after the verification, and a changed filter would report stored keys as absent.
 #[derive(Debug)]
-struct Mapping(ManuallyDrop<MmapMut>);
+pub struct Mapping(ManuallyDrop<MmapMut>);
 
 impl Mapping {
     fn new(map: MmapMut) -> Option<Mapping> {
@@ -54,21 +54,18 @@ impl Drop for Mapping {
 
 /// A section of a file that is in memory.
 #[derive(Debug)]
-pub struct Section {
-    bytes: Pages,
-}
-
-#[derive(Debug)]
-enum Pages {
+pub enum Section {
+    /// A private mapping whose pages are loaded.
     Mapped(Mapping),
+    /// A copy on the heap.
     Copied(Vec<u8>),
 }
 
-impl AsRef<[u8]> for Pages {
+impl AsRef<[u8]> for Section {
     fn as_ref(&self) -> &[u8] {
         match self {
-            Pages::Mapped(map) => map,
-            Pages::Copied(bytes) => bytes,
+            Section::Mapped(map) => map,
+            Section::Copied(bytes) => bytes,
         }
     }
 }
@@ -124,7 +121,7 @@ impl UnloadedMap {
     /// Accepts a mapping whose pages are all private copies, as after `MADV_POPULATE_WRITE`. Like the heap, they need
     /// no lock, because the kernel never reads them from the file again.
     pub(super) fn assume_loaded(self) -> Section {
-        Section { bytes: Pages::Mapped(self.map) }
+        Section::Mapped(self.map)
     }
 }
 
@@ -149,17 +146,18 @@ impl Section {
             return Err(out_of_bounds(file, &range, got));
         }
         let bytes = if range.is_empty() { Vec::new() } else { copy_range(file, &range)? };
-        Ok(Section { bytes: Pages::Copied(bytes) })
+        Ok(Section::Copied(bytes))
     }
 
     /// Returns true if the bytes are a mapping of the file, and false if they are on the heap.
+    #[cfg(test)]
     pub fn is_mapped(&self) -> bool {
-        matches!(self.bytes, Pages::Mapped(_))
+        matches!(self, Section::Mapped(_))
     }
 
     /// Returns the bytes in a form that can be shared.
     pub fn into_mapped(self) -> Mapped {
-        Mapped::new(self.bytes)
+        Mapped::new(self)
     }
 }
 

@@ -62,12 +62,31 @@ impl PosixDisk {
     async fn run<T: Send + 'static>(
         &self,
         path: &str,
-        job: impl FnOnce(&Root) -> Result<T, DiskError> + Send + 'static,
+        job: impl FnOnce(&Root, &str) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let (done, reply) = oneshot::channel();
         let root = self.root.clone();
-        self.push(Job::Run(Box::new(move || drop(done.send(job(&root))))));
+        let name = path.to_owned();
+        self.push(Job::Run(Box::new(move || drop(done.send(job(&root, &name))))));
         reply.await.unwrap_or_else(|_| Err(thread_died(path)))
+    }
+
+    /// Runs a read or a write on the disk thread, and returns its buffer with the result.
+    async fn transfer<T: Send + 'static>(
+        &self,
+        file: &FileHandle,
+        offset: u64,
+        mut buf: DiskBuf,
+        io: fn(&OpenFile, u64, &mut [u8]) -> Result<T, DiskError>,
+    ) -> (Result<T, DiskError>, DiskBuf) {
+        check_aligned(file, offset);
+        let (done, reply) = oneshot::channel();
+        let handle = file.clone();
+        self.push(Job::Run(Box::new(move || {
+            let result = handle.file().and_then(|open| io(&open, offset, &mut buf));
+            let _ = done.send((result, buf));
+        })));
+        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 }
 
@@ -114,8 +133,7 @@ impl Disk for PosixDisk {
     type File = FileHandle;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<FileHandle, DiskError> {
-        let name = path.to_owned();
-        self.run(path, move |root| FileHandle::open(root, &name, mode)).await
+        self.run(path, move |root, path| FileHandle::open(root, path, mode)).await
     }
 
     async fn size(&self, file: &FileHandle) -> Result<u64, DiskError> {
@@ -123,26 +141,11 @@ impl Disk for PosixDisk {
     }
 
     async fn read_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
-        check_aligned(file, offset);
-        let (done, reply) = oneshot::channel();
-        let from = file.clone();
-        let mut buf = buf;
-        self.push(Job::Run(Box::new(move || {
-            let got = from.file().and_then(|from| from.read_at(offset, &mut buf));
-            let _ = done.send((got, buf));
-        })));
-        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
+        self.transfer(file, offset, buf, OpenFile::read_at).await
     }
 
     async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
-        check_aligned(file, offset);
-        let (done, reply) = oneshot::channel();
-        let to = file.clone();
-        self.push(Job::Run(Box::new(move || {
-            let written = to.file().and_then(|to| to.write_at(offset, &buf));
-            let _ = done.send((written, buf));
-        })));
-        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
+        self.transfer(file, offset, buf, |file, offset, buf| file.write_at(offset, buf)).await
     }
 
     async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
@@ -158,7 +161,7 @@ impl Disk for PosixDisk {
 
     async fn sync(&self, file: &FileHandle) -> Result<(), DiskError> {
         let open = file.file()?;
-        self.run(file.path(), move |_| open.sync()).await
+        self.run(file.path(), move |_, _| open.sync()).await
     }
 
     /// Runs each zero-fill step as a separate job, so that durable writes need not wait for the whole allocation.
@@ -167,7 +170,7 @@ impl Disk for PosixDisk {
         let size = open.size()?;
         let zeroed = self.zero_fill(file, bytes).await;
         if zeroed.is_err() {
-            self.run(file.path(), move |_| {
+            self.run(file.path(), move |_, _| {
                 open.undo_allocation(size);
                 Ok(())
             })
@@ -177,25 +180,21 @@ impl Disk for PosixDisk {
     }
 
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
-        let name = path.to_owned();
-        self.run(path, move |root| root.sync_dir(&name)).await
+        self.run(path, Root::sync_dir).await
     }
 
     async fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        let name = path.to_owned();
-        self.run(path, move |root| root.create_dir(&name)).await
+        self.run(path, Root::create_dir).await
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let old = from.to_owned();
-        let new = to.to_owned();
-        self.run(from, move |root| root.rename(&old, &new)).await
+        let to = to.to_owned();
+        self.run(from, move |root, from| root.rename(from, &to)).await
     }
 
     async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let old = from.to_owned();
-        let new = to.to_owned();
-        self.run(from, move |root| root.link(&old, &new)).await
+        let to = to.to_owned();
+        self.run(from, move |root, from| root.link(from, &to)).await
     }
 
     fn total_bytes(&self) -> Option<u64> {
@@ -207,18 +206,15 @@ impl Disk for PosixDisk {
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
-        let name = path.to_owned();
-        self.run(path, move |root| root.remove(&name)).await
+        self.run(path, Root::remove).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
-        let name = path.to_owned();
-        self.run(path, move |root| root.remove_dir(&name)).await
+        self.run(path, Root::remove_dir).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
-        let name = path.to_owned();
-        self.run(path, move |root| root.list(&name)).await
+        self.run(path, Root::list).await
     }
 
     fn check_path(&self, path: &str, file: Option<&FileHandle>) -> Result<(), DiskError> {
@@ -227,7 +223,7 @@ impl Disk for PosixDisk {
 
     async fn map(&self, file: &FileHandle, range: Range<u64>) -> Result<Mapped, DiskError> {
         let from = file.clone();
-        self.run(file.path(), move |_| Section::load(&*from.file()?, range)).await.map(Section::into_mapped)
+        self.run(file.path(), move |_, _| Section::load(&*from.file()?, range)).await.map(Section::into_mapped)
     }
 
     fn extra_files_max(&self) -> usize {
@@ -238,10 +234,10 @@ impl Disk for PosixDisk {
 impl PosixDisk {
     async fn zero_fill(&self, file: &FileHandle, bytes: u64) -> Result<(), DiskError> {
         let step = file.file()?;
-        let mut at = self.run(file.path(), move |_| step.reserve(bytes)).await?;
+        let mut at = self.run(file.path(), move |_, _| step.reserve(bytes)).await?;
         while at < bytes {
             let step = file.file()?;
-            at = self.run(file.path(), move |_| step.zero_step(at, bytes)).await?;
+            at = self.run(file.path(), move |_, _| step.zero_step(at, bytes)).await?;
         }
         self.sync(file).await
     }

@@ -29,7 +29,6 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -51,11 +50,6 @@ type UringFile = Arc<OpenFile>;
 type InFlight = (UringFile, DiskBuf);
 
 impl UringDisk {
-    /// Opens a disk rooted at `dir`, creating the directory if necessary.
-    pub fn open(dir: &Path, uring: Uring) -> Result<UringDisk, DiskError> {
-        Ok(UringDisk::with_root(Root::open(dir)?, uring))
-    }
-
     /// Creates a disk on an already opened root.
     pub fn with_root(root: Root, uring: Uring) -> UringDisk {
         UringDisk { root: Rc::new(root), uring }
@@ -79,11 +73,6 @@ impl UringDisk {
         op
     }
 
-    fn write(&self, file: &UringFile, offset: u64, buf: DiskBuf, part: Range<usize>) -> Op<InFlight> {
-        // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
-        unsafe { self.uring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, part, 0)) }
-    }
-
     /// Writes `buf[part]` at `offset + part.start`. After an aligned partial write, the rest is retried so that the
     /// kernel reports the cause.
     async fn write_part(
@@ -95,7 +84,9 @@ impl UringDisk {
     ) -> (Result<(), DiskError>, DiskBuf) {
         let mut at = part.start;
         while at < part.end {
-            let done = self.write(file, offset, buf, at..part.end).await;
+            let entry = |(file, buf): &mut InFlight| write_entry(file, offset, buf, at..part.end, 0);
+            // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
+            let done = unsafe { self.uring.op((file.clone(), buf), entry) }.await;
             buf = done.resources.1;
             match to_result(done.result) {
                 Ok(n) if n == 0 || !(n as usize).is_multiple_of(ALIGN) => {

@@ -10,12 +10,13 @@ use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::table_name;
 use crate::sst::writer::TableWriter;
 use crate::throttle::yield_budget::{JobKind, JobShares, YieldBudget};
+use crate::util::lock;
 use rand_chacha::ChaCha12Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use ringkv_wire::ids::ShardId;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Allocates unique file numbers and table ids. Clones share one allocator.
 #[derive(Clone, Debug)]
@@ -39,7 +40,7 @@ impl IdAllocator {
     }
 
     fn next_table_id(&self, shard: ShardId) -> TableId {
-        let mut id = random_id(&mut self.0.rng.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut id = random_id(&mut lock(&self.0.rng));
         id[..4].copy_from_slice(&shard.0.to_le_bytes());
         TableId(id)
     }

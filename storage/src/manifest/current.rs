@@ -34,23 +34,20 @@ impl Current {
 
     /// Decodes and verifies the file's contents. `path` is used only in errors.
     pub(super) fn decode(bytes: &[u8], path: &str) -> Result<Current, StorageError> {
-        let part = |at: usize, n: usize| bytes.get(at..at + n).unwrap_or_default();
         if bytes.len() != ALIGN {
             return Err(corruption(path, 0, format!("{ALIGN} bytes"), format!("{} bytes", bytes.len())));
         }
-        let expected = read_u32_le(part(CRC_OFFSET, 4));
-        let got = crc32c::crc32c(part(0, CRC_OFFSET));
-        if part(0, 4) != MAGIC || expected != got {
+        let expected = u32::from_le_bytes(field(bytes, CRC_OFFSET));
+        let got = crc32c::crc32c(&bytes[..CRC_OFFSET]);
+        if field(bytes, 0) != MAGIC || expected != got {
             return Err(corruption(path, 0, format!("magic RKCU and crc {expected:#010x}"), format!("{got:#010x}")));
         }
-        check_version(path, u16::from_le_bytes([bytes[4], bytes[5]]), MANIFEST_VERSION..=MANIFEST_VERSION)?;
-        let mut id = [0; 16];
-        id.copy_from_slice(part(16, 16));
-        let number = u64::from(read_u32_le(part(8, 4))) | u64::from(read_u32_le(part(12, 4))) << 32;
-        Ok(Current { number, id })
+        check_version(path, u16::from_le_bytes(field(bytes, 4)), MANIFEST_VERSION..=MANIFEST_VERSION)?;
+        Ok(Current { number: u64::from_le_bytes(field(bytes, 8)), id: field(bytes, 16) })
     }
 }
 
-fn read_u32_le(bytes: &[u8]) -> u32 {
-    bytes.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
+/// Returns the `N` bytes at offset `at` of a file whose length was checked.
+fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    std::array::from_fn(|offset| bytes[at + offset])
 }

@@ -1,8 +1,8 @@
 //! Read-only access to a manifest.
 
-use super::{CURRENT, LoadedManifest, TreeRecord, join};
+use super::{LoadedManifest, TreeRecord};
 use crate::disk::Disk;
-use crate::error::{StorageError, corruption};
+use crate::error::StorageError;
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
@@ -16,11 +16,6 @@ pub async fn read_trees<D: Disk>(
     dir: &str,
     has_tables: bool,
 ) -> Result<BTreeMap<ShardId, TreeRecord>, StorageError> {
-    match disk.list(dir).await?.iter().any(|name| name == CURRENT) {
-        true => Ok(LoadedManifest::read(disk, dir).await?.trees),
-        false if has_tables => {
-            Err(corruption(&join(dir, CURRENT), 0, "a CURRENT file, because SSTables exist", "no file"))
-        }
-        false => Ok(BTreeMap::new()),
-    }
+    let loaded = LoadedManifest::read(disk, dir, &disk.list(dir).await?, has_tables).await?;
+    Ok(loaded.map(|loaded| loaded.trees).unwrap_or_default())
 }

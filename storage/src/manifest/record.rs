@@ -8,7 +8,7 @@ use crate::sst::TableId;
 use crate::sst::properties::Properties;
 use crate::sst::reader::TableRef;
 use bytes::Bytes;
-use ringkv_wire::codec::{Put, Reader, WireError};
+use ringkv_wire::codec::{Put, Reader, WireError, decode_exact};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
 /// The manifest version that this build writes and reads.
@@ -27,10 +27,8 @@ const TREE_REMOVED: u32 = 1;
 /// Maximum run or file number. Numbers count up from 1, so this limit leaves headroom against overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// `(field name, decoded value, maximum value)` for each field to check.
-type Limits<const N: usize> = [(&'static str, u64, u64); N];
-
-fn check_limits<const N: usize>(limits: &Limits<N>) -> Result<(), WireError> {
+/// Fails at the first `(name, value, limit)` whose value exceeds its limit.
+fn check_limits(limits: &[(&'static str, u64, u64)]) -> Result<(), WireError> {
     match limits.iter().find(|(_, got, limit)| got > limit) {
         Some(&(what, got, limit)) => Err(WireError::LimitExceeded { what, got, limit }),
         None => Ok(()),
@@ -202,14 +200,8 @@ impl TreeRecord {
         let flags = r.u32()?;
         // Copy the bytes, so that the record does not keep the whole edit's buffer alive.
         let config = Bytes::copy_from_slice(&r.take(config_bytes)?);
-        let max_tables = r.remaining() / TABLE_ENTRY_BYTES;
-        if count > max_tables {
-            return Err(WireError::LimitExceeded { what: "tables", got: count as u64, limit: max_tables as u64 });
-        }
-        let mut tables = Vec::with_capacity(count);
-        for _ in 0..count {
-            tables.push(TableEntry::decode(r)?);
-        }
+        check_limits(&[("tables", count as u64, (r.remaining() / TABLE_ENTRY_BYTES) as u64)])?;
+        let tables = r.items(count, TableEntry::decode)?;
         let record = TreeRecord { flush_point: FlushPoint { index, term, log_time_ms, config_index, config }, tables };
         Ok((shard, (flags & TREE_REMOVED == 0).then_some(record)))
     }
@@ -271,11 +263,5 @@ impl EditHeader {
 
 /// Decodes the `count` records of an edit's body.
 pub(super) fn decode_records(body: Vec<u8>, count: u32) -> Result<Vec<TreeChange>, WireError> {
-    let mut r = Reader::new(Bytes::from(body));
-    let mut records = Vec::new();
-    for _ in 0..count {
-        records.push(TreeRecord::decode(&mut r)?);
-    }
-    r.finish()?;
-    Ok(records)
+    decode_exact(body.into(), |r| r.items(count as usize, TreeRecord::decode))
 }

@@ -23,12 +23,12 @@ const PREFETCH_LINES: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
-    Value,
+    Value = 1,
     /// The value is stored in a separate buffer, and the record holds that buffer's index.
-    Large,
-    Tombstone,
+    Large = 2,
+    Tombstone = 3,
     /// A newer record of the same key is stored at another offset.
-    Superseded,
+    Superseded = 4,
 }
 
 /// Fixed-size header that precedes the key and the value.
@@ -59,15 +59,6 @@ impl RecordHeader {
             3 => RecordKind::Tombstone,
             _ => RecordKind::Superseded,
         }
-    }
-
-    fn set_kind(&mut self, kind: RecordKind) {
-        self.kind = match kind {
-            RecordKind::Value => 1,
-            RecordKind::Large => 2,
-            RecordKind::Tombstone => 3,
-            RecordKind::Superseded => 4,
-        };
     }
 
     fn expiry_bytes(&self) -> usize {
@@ -164,16 +155,15 @@ impl Arena {
         let words = record_words(key.1.len(), capacity);
         let offset = self.allocate(words);
         self.records += 1;
-        let mut header = RecordHeader {
+        let header = RecordHeader {
             version: U64::new(version),
             keyspace: U32::new(key.0.0),
             value: U32::new(large_index.unwrap_or(value.len() as u32)),
             capacity: U32::new(capacity as u32),
             key_bytes: U16::new(u16::try_from(key.1.len()).expect("keys are at most KEY_BYTES_MAX long")),
-            kind: 0,
+            kind: kind as u8,
             expires: u8::from(payload.expires()),
         };
-        header.set_kind(kind);
         let bytes = &mut self.tail_mut(offset)[..words * 8];
         let (header_bytes, rest) = bytes.split_at_mut(HEADER_BYTES);
         header_bytes.copy_from_slice(header.as_bytes());
@@ -194,16 +184,14 @@ impl Arena {
         header.version = U64::new(payload.version);
         header.value = U32::new(payload.value.len() as u32);
         header.expires = u8::from(payload.expires());
-        header.set_kind(kind);
+        header.kind = kind as u8;
         payload.encode(&mut rest[usize::from(header.key_bytes.get())..]);
     }
 
     /// Marks a record as replaced by a newer one at another offset.
     pub fn mark_superseded(&mut self, offset: u32) {
-        RecordHeader::mut_from_prefix(self.tail_mut(offset))
-            .expect("offset points to a record")
-            .0
-            .set_kind(RecordKind::Superseded);
+        let (header, _) = RecordHeader::mut_from_prefix(self.tail_mut(offset)).expect("offset points to a record");
+        header.kind = RecordKind::Superseded as u8;
     }
 
     /// Returns the record at an offset that [`Arena::push`] returned.

@@ -280,14 +280,14 @@ impl ConcurrentMemtable {
             // Skip the index: it is large, so a probe would probably miss the CPU cache.
             return None;
         }
-        let (_, offset) = self.find(key, hash)?;
-        self.visible_record(offset, version).map(|(_, record)| record)
+        let (_, offset) = self.search(key, self.tag(hash));
+        self.visible_record(offset?, version).map(|(_, record)| record)
     }
 
     /// Returns the version of the newest record of `key`, if there is one.
     pub fn newest_version(&self, key: TreeKey<'_>, hash: u64) -> Option<u64> {
-        let (_, offset) = self.find(key, hash)?;
-        Some(self.at(offset).version)
+        let (_, offset) = self.search(key, self.tag(hash));
+        Some(self.at(offset?).version)
     }
 
     /// Returns the slot of `key` and the offset of its newest record. For an absent key, returns the free slot where it
@@ -306,12 +306,6 @@ impl ConcurrentMemtable {
             }
             at = (at + 1) & (slots.len() - 1);
         }
-    }
-
-    #[inline]
-    fn find(&self, key: TreeKey<'_>, hash: u64) -> Option<(usize, u32)> {
-        let (slot, offset) = self.search(key, self.tag(hash));
-        offset.map(|offset| (slot, offset))
     }
 
     /// Follows the version chain from `offset`. Returns the first record whose version is at most `version`, and its

@@ -3,7 +3,7 @@
 //! A key's sort prefix is the 8 bytes that follow the common prefix of its keyspace, read as an integer. A sort
 //! compares these integers, and compares full keys only on a tie.
 
-use crate::key::TreeKey;
+use crate::key::{TreeKey, common_prefix_len};
 use crate::sst::index;
 use ringkv_wire::ids::KeyspaceId;
 
@@ -29,7 +29,7 @@ impl<'m> SortPrefixes<'m> {
         });
         let (_, first, common_len) = &mut self.common[self.last];
         if !key.starts_with(&first[..*common_len]) {
-            *common_len = first.iter().zip(key).take_while(|(a, b)| a == b).count();
+            *common_len = common_prefix_len(first, key);
         }
     }
 

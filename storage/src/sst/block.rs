@@ -14,9 +14,9 @@ pub mod compression;
 pub(super) mod large;
 pub mod view;
 
-use crate::error::{StorageError, corruption};
+use crate::error::{StorageError, check_crc, corruption};
 use crate::key::prefix::KEY_PREFIX_BYTES;
-use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, decode_key};
+use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, common_prefix_len, decode_key};
 use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
 use crate::sst::block::view::{
@@ -179,7 +179,7 @@ impl BlockBuilder {
         if key.1.starts_with(shared) {
             return self.shared_prefix_bytes;
         }
-        KEYSPACE_BYTES + shared.iter().zip(key.1).take_while(|(a, b)| a == b).count()
+        KEYSPACE_BYTES + common_prefix_len(shared, key.1)
     }
 
     /// Estimates the size of the block with this entry added. The builder is not changed.
@@ -387,9 +387,7 @@ impl Block {
         };
         let trailer =
             Trailer::read_from_bytes(&bytes[stored_bytes..]).map_err(|_| corrupt("a trailer", "none".into()))?;
-        if crc != trailer.crc.get() {
-            return Err(corrupt(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
-        }
+        check_crc(path, offset, trailer.crc.get(), crc)?;
         let Some(compression) = Compression::from_kind(trailer.compression) else {
             return Err(corrupt("compression 0, 1 or 2", trailer.compression.to_string()));
         };
@@ -479,11 +477,6 @@ impl Block {
     #[inline]
     pub(crate) fn prefix_chunk_at(&self, at: usize) -> Option<&[u8; KEY_PREFIX_BYTES]> {
         self.raw.get(at..)?.first_chunk()
-    }
-
-    /// Returns a range of the raw block without copying.
-    pub(crate) fn slice(&self, range: Range<usize>) -> Bytes {
-        self.raw.slice(range)
     }
 
     /// Returns the value of `entry` without copying, or `None` for a tombstone. `entry` must come from this block.

@@ -20,6 +20,7 @@ const SMALL_OUTPUT_BYTES: usize = 32 << 10;
 ///
 /// Call [`add`](Self::add) for each record, then [`finish`](Self::finish). [`take`](Self::take) drains the output at
 /// any time, so the whole table never has to be in memory.
+#[derive(Default)]
 pub struct TableBuilder {
     id: TableId,
     block_target_bytes: usize,
@@ -85,26 +86,7 @@ impl TableBuilder {
     /// If `block_target_bytes` is not between 512 and [`BLOCK_TARGET_MAX`].
     pub fn new(id: TableId, block_target_bytes: usize, compression: Compression) -> TableBuilder {
         assert!((512..=BLOCK_TARGET_MAX).contains(&block_target_bytes), "block target must be 512 to 32,768 bytes");
-        TableBuilder {
-            id,
-            block_target_bytes,
-            block: BlockBuilder::default(),
-            compressor: Compressor::new(compression),
-            block_first_key: (KeyspaceId(0), Vec::new()),
-            prev_block_last_key: None,
-            out: Vec::new(),
-            taken_bytes: 0,
-            drained_bytes: 0,
-            index: IndexBuilder::default(),
-            filter: FilterBuilder::default(),
-            properties: Properties::default(),
-            expiries: ExpirySampler::default(),
-            copies: Vec::new(),
-            index_output: None,
-            filter_output: None,
-            blocks: 0,
-            filter_partitions: 0,
-        }
+        TableBuilder { id, block_target_bytes, compressor: Compressor::new(compression), ..TableBuilder::default() }
     }
 
     /// Adds a record. A record larger than the block target gets its own block.
@@ -181,10 +163,6 @@ impl TableBuilder {
         self.properties.entries == 0
     }
 
-    fn offset(&self) -> u64 {
-        self.drained_bytes + self.out.len() as u64
-    }
-
     /// Ends the block. `value` is the value of its last record, if the block builder has not copied it.
     fn close_block(&mut self, value: &[u8]) {
         let offset = self.place_block();
@@ -204,11 +182,11 @@ impl TableBuilder {
         }
         // Start the block on a page boundary, so that reading it touches fewer pages, unless the padding would
         // exceed 12.5% of the block target.
-        let padding = self.offset().next_multiple_of(ALIGN as u64) - self.offset();
+        let padding = self.bytes().next_multiple_of(ALIGN as u64) - self.bytes();
         if padding as usize <= self.block_target_bytes / 8 {
             self.out.resize(self.out.len() + padding as usize, 0);
         }
-        self.offset()
+        self.bytes()
     }
 
     /// Adds the block that has just ended to the index.
@@ -236,7 +214,7 @@ impl TableBuilder {
 
     /// Returns the number of bytes produced so far, excluding the block being built.
     pub fn bytes(&self) -> u64 {
-        self.offset()
+        self.drained_bytes + self.out.len() as u64
     }
 
     /// Returns the number of bytes produced and not yet taken.
@@ -272,7 +250,7 @@ impl TableBuilder {
     /// Appends the next small part of the index or the filter, once [`TableBuilder::step`] has returned `false`.
     /// Returns the part's length, or `None` after the last one.
     pub(crate) fn append_part(&mut self) -> Option<usize> {
-        let offset = self.offset();
+        let offset = self.bytes();
         let skip = self.shared_prefix_bytes();
         let begin_index = || SectionOutput::new(&self.id, offset, std::mem::take(&mut self.index).into_parts(skip));
         if let Some(bytes) = self.index_output.get_or_insert_with(begin_index).append_part(&mut self.out) {
@@ -305,7 +283,7 @@ impl TableBuilder {
             expiring.quantiles_ms = self.expiries.quantiles_ms();
         }
         let properties = self.append_properties();
-        let end = (self.offset() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
+        let end = (self.bytes() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
         let id = self.id;
         let file_bytes = end;
         // Use the older format version unless an entry expires, so that builds without TTL support can read the table.
@@ -324,12 +302,12 @@ impl TableBuilder {
         };
         self.out.resize((end - self.drained_bytes) as usize - FOOTER_BYTES, 0);
         self.out.extend_from_slice(&footer.encode());
-        assert_eq!(self.offset(), end, "the footer must end the file");
+        assert_eq!(self.bytes(), end, "the footer must end the file");
         footer
     }
 
     fn append_properties(&mut self) -> Section {
-        let offset = self.offset();
+        let offset = self.bytes();
         let mut bytes = Vec::new();
         self.properties.encode(&mut bytes);
         let section = Section::of(&self.id, offset, &bytes);

@@ -1,8 +1,8 @@
 //! State that all tables of a store share: the queue of obsolete files, and the memory budget for indexes and filters.
 
-use std::fmt;
+use crate::util::lock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The shared state that a store opens each of its tables with. Clones refer to the same state.
 #[derive(Clone, Debug, Default)]
@@ -20,31 +20,27 @@ pub struct ObsoleteFiles(Arc<Mutex<Vec<String>>>);
 impl ObsoleteFiles {
     /// Queues one path for deletion.
     pub fn push(&self, path: String) {
-        self.locked().push(path);
+        lock(&self.0).push(path);
     }
 
     /// Queues several paths for deletion.
     pub fn extend(&self, paths: impl Iterator<Item = String>) {
-        self.locked().extend(paths);
+        lock(&self.0).extend(paths);
     }
 
     /// Removes and returns all queued paths.
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut *self.locked())
+        std::mem::take(&mut *lock(&self.0))
     }
 
     /// Returns the number of queued paths.
     pub fn len(&self) -> usize {
-        self.locked().len()
+        lock(&self.0).len()
     }
 
     /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
-        self.locked().is_empty()
-    }
-
-    fn locked(&self) -> MutexGuard<'_, Vec<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).is_empty()
     }
 }
 
@@ -77,9 +73,10 @@ impl Drop for FileRef {
 /// Accounts for the memory of pinned indexes and filters against a limit. Clones refer to the same budget.
 ///
 /// The budget does not enforce its limit: callers check [`MemoryBudget::has_capacity`] first.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct MemoryBudget(Arc<BudgetState>);
 
+#[derive(Debug)]
 struct BudgetState {
     max_bytes: usize,
     used_bytes: AtomicUsize,
@@ -89,12 +86,6 @@ impl Default for MemoryBudget {
     /// Returns an unlimited budget.
     fn default() -> MemoryBudget {
         MemoryBudget::new(usize::MAX)
-    }
-}
-
-impl fmt::Debug for MemoryBudget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MemoryBudget({} of {} bytes used)", self.used_bytes(), self.0.max_bytes)
     }
 }
 

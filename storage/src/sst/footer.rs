@@ -1,7 +1,7 @@
 //! SSTable footer: the last 128 bytes of the file, which locate and checksum each section (`FORMAT.md` §2.5).
 
 use crate::disk::ALIGN;
-use crate::error::{StorageError, check_version, corruption};
+use crate::error::{StorageError, check_crc, check_version, corruption};
 use crate::sst::TableId;
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -136,9 +136,7 @@ impl Footer {
         }
         let id = TableId(layout.id);
         let crc = id.checksum(offset, &bytes[..FOOTER_BYTES - size_of::<U32>()]);
-        if crc != layout.crc.get() {
-            return Err(corrupt(&format!("crc {:#010x}", layout.crc.get()), format!("{crc:#010x}")));
-        }
+        check_crc(path, offset, layout.crc.get(), crc)?;
         // Check the version after the checksum, so that a corrupt footer is not mistaken for a newer format.
         let version = layout.version.get();
         check_version(path, version, TABLE_VERSION_NO_TTL..=TABLE_VERSION)?;

@@ -19,7 +19,7 @@ pub(super) mod rebuild;
 
 pub use builder::IndexBuilder;
 
-use crate::key::TreeKey;
+use crate::key::{TreeKey, common_prefix_len};
 use crate::sst::index::interpolation::InterpolationTable;
 use crate::sst::index::keyspace_prefixes::SearchAids;
 use ringkv_wire::ids::KeyspaceId;
@@ -100,7 +100,7 @@ pub fn shared_prefix_len(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> u16 {
     if smallest.0 != largest.0 {
         return 0;
     }
-    let shared = smallest.1.iter().zip(largest.1).take_while(|(a, b)| a == b).count();
+    let shared = common_prefix_len(smallest.1, largest.1);
     u16::try_from(shared).expect("keys are limited to 65,535 bytes")
 }
 
@@ -108,6 +108,7 @@ pub fn shared_prefix_len(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> u16 {
 #[derive(Clone, Copy, Debug)]
 pub struct Index<'m> {
     /// The prefixes have their own array, so that a search touches few cache lines.
+    /// They are sorted within each keyspace.
     prefixes: &'m [U64],
     entries: &'m [IndexEntry],
     keys: &'m [u8],
@@ -138,11 +139,6 @@ impl<'m> Index<'m> {
         Index { aids: Some(aids), ..self }
     }
 
-    /// Returns the prefixes of all separators. They are sorted within each keyspace.
-    pub(super) fn prefixes(&self) -> &'m [U64] {
-        self.prefixes
-    }
-
     /// Returns the range of block numbers for each keyspace that has a separator.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = Range<usize>> {
         let starting_at = |number| self.keyspace_of(number).map(|keyspace| self.blocks_of(keyspace));
@@ -166,11 +162,6 @@ impl<'m> Index<'m> {
             [first, .., last] if first.keyspace == last.keyspace => Some(KeyspaceId(first.keyspace.get())),
             _ => None,
         }
-    }
-
-    /// Returns the prefix of the separator of block `number`.
-    pub(super) fn prefix(&self, number: usize) -> Option<u64> {
-        self.prefixes.get(number).map(|prefix| prefix.get())
     }
 
     /// Returns whether the index is well-formed.
@@ -258,8 +249,8 @@ impl<'m> Index<'m> {
     #[inline]
     pub fn find(&self, key: TreeKey<'_>) -> Option<usize> {
         let rest = key.1.get(self.shared_prefix_bytes..).unwrap_or_default();
+        let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
         let Some(mut seek) = self.seek(key) else {
-            let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
             // Fall back to comparing whole separators. Skip the first one, which is not greater than any key.
             let after = self.entries.get(1..).map_or(0, |entries| entries.partition_point(before));
             return (!self.entries.is_empty()).then_some(after);
@@ -271,7 +262,6 @@ impl<'m> Index<'m> {
         }
         // One or more separators have the same prefix as the key. Compare them in full.
         let same = seek.first_block + seek.prefixes[..=at].partition_point(|prefix| prefix.get() < seek.target);
-        let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
         (same + self.entries[same..=seek.first_block + at].partition_point(before)).checked_sub(1)
     }
 }

@@ -136,19 +136,14 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             // earlier. If this block has no such entry, the scan starts in the following block.
             let first_from = block.lower_bound(bound);
             match direction {
-                Direction::Forward if first_from == block.count() => return iter.into_next_block().await,
+                Direction::Forward if first_from == block.count() => return iter.load_block().await.map(|_| iter),
                 Direction::Forward => iter.position = first_from,
-                Direction::Reverse if first_from == 0 => return iter.into_next_block().await,
+                Direction::Reverse if first_from == 0 => return iter.load_block().await.map(|_| iter),
                 Direction::Reverse => iter.position = first_from - 1,
             }
             iter.decode_entry();
         }
         Ok(iter)
-    }
-
-    async fn into_next_block(mut self) -> Result<TableIter<D, A>, StorageError> {
-        self.load_block().await?;
-        Ok(self)
     }
 
     /// Returns the current key, or `None` before the first record and after the last.
@@ -188,7 +183,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     ///
     /// The result can keep the whole readahead chunk in memory.
     pub fn value(&self) -> Option<Bytes> {
-        Some(self.block.as_ref()?.slice(self.entry.value.clone()?))
+        Some(self.block.as_ref()?.buffer().slice(self.entry.value.clone()?))
     }
 
     /// Frees the current value if it is large, and returns whether it did. The key stays readable, and the value reads
@@ -247,8 +242,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             && let Some(view) = block.view()
             && let Some(entry) = view.entry_inline(self.position)
         {
-            self.suffix = block.range_of(entry.suffix());
-            self.key.set_suffix(block.prefix().len(), entry.suffix(), block.prefix_chunk_at(self.suffix.start));
+            self.suffix = block.range_of(entry.suffix);
+            self.key.set_suffix(block.prefix().len(), entry.suffix, block.prefix_chunk_at(self.suffix.start));
             let Record { version, expiry_ms, value } = entry.record;
             self.entry = DecodedEntry { version, value: value.map(|value| block.range_of(value)), expiry_ms };
         }

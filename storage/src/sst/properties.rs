@@ -30,13 +30,9 @@ const _: () = assert!(size_of::<Layout>() == 64);
 
 /// On-disk expiry statistics. They follow the two boundary keys, and are present only if some entry expires.
 /// From version 4 on, the quantiles follow them.
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct ExpiryLayout {
-    entries: U64,
-    first_ms: U64,
-    last_ms: U64,
-}
+///
+/// The fields are `entries`, `first_ms` and `last_ms` of [`ExpiryStats`].
+type ExpiryLayout = [U64; 3];
 
 const _: () = assert!(size_of::<ExpiryLayout>() == 24);
 
@@ -64,7 +60,7 @@ pub struct Properties {
 /// Decodes the expiry statistics of a table with `table_entries` entries.
 fn decode_expiry(section: &[u8], table_entries: u64) -> Option<ExpiryStats> {
     let (layout, rest) = ExpiryLayout::read_from_prefix(section).ok()?;
-    let [entries, first_ms, last_ms] = [layout.entries, layout.first_ms, layout.last_ms].map(U64::get);
+    let [entries, first_ms, last_ms] = layout.map(U64::get);
     let stats = ExpiryStats { entries, first_ms, last_ms, quantiles_ms: [NEVER_MS; QUANTILES] };
     let quantiles_ms = match rest {
         [] => stats.interpolated_quantiles(table_entries),
@@ -157,8 +153,8 @@ impl Properties {
         out.extend_from_slice(&self.smallest.1);
         out.extend_from_slice(&self.largest.1);
         if let Some(ExpiryStats { entries, first_ms, last_ms, quantiles_ms }) = self.expiring {
-            let [entries, first_ms, last_ms] = [entries, first_ms, last_ms].map(U64::new);
-            out.extend_from_slice(ExpiryLayout { entries, first_ms, last_ms }.as_bytes());
+            let layout: ExpiryLayout = [entries, first_ms, last_ms].map(U64::new);
+            out.extend_from_slice(layout.as_bytes());
             out.extend_from_slice(quantiles_ms.map(U64::new).as_bytes());
         }
     }

@@ -16,8 +16,8 @@ pub(crate) mod pinned;
 
 use crate::cache::{BlockSlots, BlockSource};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
-use crate::error::{DiskError, StorageError, corruption};
-use crate::key::{TreeKey, Value, encode_key};
+use crate::error::{DiskError, StorageError, check_crc, corruption};
+use crate::key::{TreeKey, Value, encoded_key};
 use crate::sst::TableId;
 use crate::sst::block::compression::Compression;
 use crate::sst::block::view::BlockView;
@@ -30,10 +30,11 @@ use crate::sst::index::{BlockHandle, Index, prefix, rebuild, shared_prefix_len};
 use crate::sst::properties::Properties;
 use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
 use crate::throttle::yield_budget::{LARGE_STEP_BYTES, yield_now};
+use crate::util::lock;
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 /// The identity of a table file, as recorded in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -276,7 +277,7 @@ impl<D: Disk> Table<D> {
             return Ok(self.with_state(self.state.clone()));
         }
         // Poisoning is harmless: a panic under this lock cannot leave a partial update.
-        let temp_pinned = || self.state.shared.temp_pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let temp_pinned = || lock(&self.state.shared.temp_pinned);
         let state = temp_pinned().upgrade();
         if let Some(state) = state {
             return Ok(self.with_state(state));
@@ -544,7 +545,7 @@ impl TableState {
     }
     /// Returns the error that marked the table corrupt, if any. Compaction skips corrupt tables.
     pub fn corruption(&self) -> Option<StorageError> {
-        self.is_corrupt().then(|| self.shared.corruption.lock().unwrap_or_else(PoisonError::into_inner).clone())?
+        self.is_corrupt().then(|| lock(&self.shared.corruption).clone())?
     }
     /// Returns whether the table has been marked corrupt.
     pub fn is_corrupt(&self) -> bool {
@@ -552,7 +553,7 @@ impl TableState {
     }
     /// Sets or clears the mark of corruption.
     pub(crate) fn set_corruption(&self, error: Option<StorageError>) {
-        let mut mark = self.shared.corruption.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mark = lock(&self.shared.corruption);
         self.shared.is_corrupt.store(error.is_some(), Ordering::Relaxed);
         *mark = error;
     }
@@ -615,11 +616,7 @@ impl TableState {
         let shared = smallest.get(..usize::from(self.footer.shared_prefix_bytes))?;
         let blocks = index.blocks();
         let parts = index.blocks().min(max + 1);
-        let whole = |(keyspace, rest): TreeKey<'_>| {
-            let mut encoded = Vec::new();
-            encode_key((keyspace, &[shared, rest].concat()), &mut encoded);
-            encoded
-        };
+        let whole = |(keyspace, rest): TreeKey<'_>| encoded_key((keyspace, &[shared, rest].concat()));
         (1..parts).map(|part| index.separator(part * blocks / parts).map(whole)).collect()
     }
 
@@ -650,7 +647,11 @@ impl TableState {
     /// Returns the location of block `number`. The index must be in memory.
     pub(crate) fn block_handle(&self, number: usize) -> Result<BlockHandle, StorageError> {
         let handle = self.index().and_then(|index| index.handle(number));
-        handle.ok_or_else(|| corruption(&self.path, self.footer.index.range.start, format!("block {number}"), "none"))
+        handle.ok_or_else(|| self.missing_block_error(number))
+    }
+
+    pub(super) fn missing_block_error(&self, number: usize) -> StorageError {
+        corruption(&self.path, self.footer.index.range.start, format!("block {number}"), "none")
     }
 
     /// Returns the number of the only block that can contain `key`, whose hash is `hash`.
@@ -707,10 +708,7 @@ async fn read_properties<D: Disk>(
 ) -> Result<Properties, StorageError> {
     let Section { range, crc } = &footer.properties;
     let bytes = read_span(disk, file, path, range.start, (range.end - range.start) as usize).await?;
-    let got = footer.id.checksum(range.start, &bytes);
-    if got != *crc {
-        return Err(corruption(path, range.start, format!("crc {crc:#010x}"), format!("{got:#010x}")));
-    }
+    check_crc(path, range.start, *crc, footer.id.checksum(range.start, &bytes))?;
     let skips = |properties: &Properties| {
         footer.shared_prefix_bytes <= shared_prefix_len(properties.smallest(), properties.largest())
     };

@@ -9,7 +9,7 @@ use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
 use crate::disk::{ALIGN, Disk};
 use crate::engine::{EngineOptions, EngineState};
 use crate::error::StorageError;
-use crate::key::{Direction, KeyRange};
+use crate::key::KeyRange;
 use crate::limits::LAST_LEVEL;
 use crate::manifest::TableEntry;
 use crate::throttle::LevelSizes;
@@ -145,7 +145,7 @@ impl<D: Disk> Compactor<'_, D> {
     pub(super) fn local_writer(&self) -> impl CompactionWriter<D> + use<D> {
         let engine = self.engine.clone();
         async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
-            let records = MergeIter::new(&[], &runs, KeyRange::all(), Direction::Forward);
+            let records = MergeIter::of_runs(&runs, KeyRange::all());
             write_and_cache_tables(&engine.table_factory(), records, &output, Some(&engine.cache)).await
         }
     }
@@ -189,8 +189,10 @@ impl<D: Disk> Compactor<'_, D> {
         drop(running);
         Activity::TableClose.enter();
         drop(version);
-        let counter = if result.is_ok() { &self.engine.compactions } else { &self.engine.failures };
-        counter.set(counter.get() + 1);
+        match result {
+            Ok(()) => self.engine.job_stats.borrow_mut().compactions += 1,
+            Err(_) => self.engine.job_stats.borrow_mut().failures += 1,
+        }
         // Release the input tables, so that the purge can delete their files. Each takes several system calls.
         let mut budget = YieldBudget::default();
         for table in inputs {
@@ -276,7 +278,7 @@ impl<D: Disk> Compactor<'_, D> {
         let version = current.with_edit(current.flush_point.clone(), &removed, added);
         self.levels.install(self.engine, &edit, version).await?;
         if let Some(opened) = opened {
-            self.engine.compacted_bytes.set(self.engine.compacted_bytes.get() + opened.bytes());
+            self.engine.job_stats.borrow_mut().compacted_bytes += opened.bytes();
             opened.keep();
             before.mark_obsolete(self.engine, |number| removed.contains(&number));
         }

@@ -2,13 +2,12 @@
 
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::key::{Direction, KeyRange};
+use crate::key::KeyRange;
 use crate::throttle::yield_budget::JobKind;
 use crate::tree::Rewriter;
-use crate::tree::run::{LiveTable, Run, RunIter};
+use crate::tree::run::LiveTable;
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 /// A set of keyspaces. Collect it from IDs or from ranges of IDs, in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -132,12 +131,11 @@ fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> bool
 ///
 /// Each seek finds the next keyspace that the table really has. That skips most dropped keyspaces, which it never held.
 async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
-    let run = Arc::new(Run::new(vec![live.clone()]));
     let mut from = live.entry.bounds.smallest().0;
     let last = live.entry.bounds.largest().0;
     while let Some((next, _)) = dropped.first_run(from, last) {
         let range = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
-        let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(range), Direction::Forward);
+        let mut iter = live.iter(range);
         let found = if iter.next().await? { iter.current().map(|entry| entry.key.0) } else { None };
         match found {
             Some(found) if dropped.contains(found) => return Ok(true),

@@ -29,8 +29,7 @@ impl<D: Disk> Installer<'_, D> {
         let running = self.engine.shares.begin(JobKind::Flush);
         let flushed = self.flush_up_to(newest, at, extra_records, &guard).await;
         drop(running);
-        let counter = if flushed.is_ok() { &self.engine.flushes } else { &self.engine.failures };
-        counter.set(counter.get() + 1);
+        self.count_flush(&flushed);
         Activity::TableClose.enter();
         self.engine.purge_and_repin().await;
         flushed
@@ -90,11 +89,18 @@ impl<D: Disk> Installer<'_, D> {
     ) -> Result<(), StorageError> {
         let _guard = self.flush_lock.lock().await;
         let flushed = self.write_and_install(at, &[], write).await;
-        let counter = if flushed.is_ok() { &self.engine.flushes } else { &self.engine.failures };
-        counter.set(counter.get() + 1);
+        self.count_flush(&flushed);
         // Writers may be waiting for this flush, so leave the deletion of obsolete files for later.
         self.engine.repin().await;
         flushed
+    }
+
+    fn count_flush(&self, result: &Result<(), StorageError>) {
+        let mut stats = self.engine.job_stats.borrow_mut();
+        match result {
+            Ok(()) => stats.flushes += 1,
+            Err(_) => stats.failures += 1,
+        }
     }
 
     async fn write_and_install(
@@ -110,7 +116,7 @@ impl<D: Disk> Installer<'_, D> {
         let edit = self.engine.manifest.edit().await;
         let version = self.levels.version().with_edit(Some(at), &[], opened.live_tables());
         self.levels.install(self.engine, &edit, version).await?;
-        self.engine.flushed_bytes.set(self.engine.flushed_bytes.get() + opened.bytes());
+        self.engine.job_stats.borrow_mut().flushed_bytes += opened.bytes();
         opened.keep();
         self.visibility.set_log_time(self.levels.version().log_time_ms());
         self.memtables.skip_cost().set(0);

@@ -18,15 +18,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 /// Handle to the LSM tree of one shard. Clones share one tree.
+#[derive(Clone)]
 pub struct Tree<D: Disk> {
     pub(super) engine: Rc<EngineState<D>>,
     state: Rc<TreeState<D>>,
-}
-
-impl<D: Disk> Clone for Tree<D> {
-    fn clone(&self) -> Tree<D> {
-        Tree { engine: self.engine.clone(), state: self.state.clone() }
-    }
 }
 
 impl<D: Disk> Tree<D> {

@@ -236,8 +236,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         } else if self.valid {
             // Advance every source that is at the current key. Go from back to front, because `sift_down` needs the
             // later entries sorted.
-            let same = self.queue.iter().skip(1).take_while(|queued| queued.same_key).count();
-            for position in (0..=same).rev() {
+            for position in (0..self.current_versions()).rev() {
                 let number = self.queue[position].source;
                 self.sources[number].next().await?;
                 self.sift_down(position, self.prefix_at(position));
@@ -401,9 +400,8 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
     /// Returns the current value as owned bytes: a copy from a memtable, or a shared slice of a table's read buffer.
     pub(crate) fn value(&self) -> Option<Bytes> {
         match self.current_source()? {
-            Source::Memtable(iter) => iter.current()?.record.value.map(Bytes::copy_from_slice),
-            Source::Concurrent(iter) => iter.current()?.record.value.map(Bytes::copy_from_slice),
             Source::Run(run) => run.value(),
+            memory => memory.current()?.record.value.map(Bytes::copy_from_slice),
         }
     }
 

@@ -11,7 +11,6 @@ use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange, Record, Value};
 use crate::memtable::Probe;
-use crate::sst::reader::GetResult;
 use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::iter::{MergeIter, SkipCounters};
 use crate::tree::version::{LOOKUP_BATCH_KEYS, SearchState, Version};
@@ -38,10 +37,8 @@ impl<D: Disk> Reader<'_, D> {
         async move {
             let Some((version, key)) = disk else { return Ok(memory.flatten()) };
             let cache = CachedFetcher { cache: &engine.cache, fetcher: &engine.reads_in_flight };
-            match version.get(&cache, LookupKey { keyspace, key: &key, hash }).await? {
-                GetResult::Value(value) => Ok(Some(value).filter(|value| value.expiry_ms > log_time_ms)),
-                GetResult::Deleted | GetResult::NotFound => Ok(None),
-            }
+            let found = version.get(&cache, LookupKey { keyspace, key: &key, hash }).await?;
+            Ok(found.value().filter(|value| value.expiry_ms > log_time_ms))
         }
     }
 

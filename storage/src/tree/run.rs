@@ -6,8 +6,8 @@
 use crate::disk::{Disk, OpenMode};
 use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
-use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey, encode_key};
-use crate::manifest::TableEntry;
+use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey, common_prefix_len, encoded_key};
+use crate::manifest::{Bounds, TableEntry};
 use crate::sst::index::prefix;
 use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
@@ -18,19 +18,30 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A table that the manifest lists, whether or not it could be opened.
+#[derive(Clone)]
 pub(crate) struct LiveTable<D: Disk> {
     pub(crate) entry: Arc<TableEntry>,
     /// The open table, or the error if its file is corrupt or missing.
     pub(crate) table: Result<Arc<Table<D>>, Arc<StorageError>>,
 }
 
-impl<D: Disk> Clone for LiveTable<D> {
-    fn clone(&self) -> LiveTable<D> {
-        LiveTable { entry: self.entry.clone(), table: self.table.clone() }
-    }
-}
-
 impl<D: Disk> LiveTable<D> {
+    /// Places an open table in `run` of `level`.
+    pub(crate) fn new(table: Arc<Table<D>>, level: u8, run: u64) -> LiveTable<D> {
+        let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
+        LiveTable { entry: Arc::new(TableEntry { file: table.table_ref(), level, run, bounds }), table: Ok(table) }
+    }
+
+    /// Iterates forward over this table alone, from the start of `range`.
+    pub(crate) fn iter(&self, range: KeyRange) -> RunIter<D> {
+        RunIter::new(Arc::new(Run::new(vec![self.clone()])), Arc::new(range), Direction::Forward)
+    }
+
+    /// Returns whether the table's bounds overlap `range`.
+    pub(crate) fn overlaps(&self, range: &KeyRange) -> bool {
+        range.overlaps(self.entry.bounds.smallest(), self.entry.bounds.largest())
+    }
+
     /// Whether the table is open and has no known corruption.
     pub(crate) fn is_readable(&self) -> bool {
         self.table.as_ref().is_ok_and(|table| !table.is_corrupt())
@@ -102,7 +113,7 @@ impl<D: Disk> Run<D> {
             _ => last.entry.bounds.smallest(),
         });
         let shared = |(a, b): (TreeKey<'_>, TreeKey<'_>)| {
-            if a.0 == b.0 { a.1.iter().zip(b.1).take_while(|(a, b)| a == b).count() } else { 0 }
+            if a.0 == b.0 { common_prefix_len(a.1, b.1) } else { 0 }
         };
         let skip = smallest(from).zip(last).map_or(0, shared);
         let shared_prefix =
@@ -149,12 +160,16 @@ impl<D: Disk> Run<D> {
 
     /// Returns the tables that overlap `range`, for another thread. Fails if one of them could not be opened.
     pub fn detach(&self, range: &KeyRange) -> Result<DetachedRun, StorageError> {
-        let overlaps = |live: &&LiveTable<D>| range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
         let detach = |live: &LiveTable<D>| match &live.table {
             Ok(table) => Ok((live.entry.clone(), table.detach())),
             Err(error) => Err(error.as_ref().clone()),
         };
-        self.live_tables.iter().filter(overlaps).map(detach).collect::<Result<_, _>>().map(DetachedRun)
+        self.live_tables
+            .iter()
+            .filter(|live| live.overlaps(range))
+            .map(detach)
+            .collect::<Result<_, _>>()
+            .map(DetachedRun)
     }
 
     /// Samples about `per_table` keys of each table, encoded as in a [`KeyRange`]. Each key comes with the approximate
@@ -164,8 +179,7 @@ impl<D: Disk> Run<D> {
         for live in &self.live_tables {
             let separators = live.table.as_ref().ok().and_then(|table| table.separators(per_table)).unwrap_or_default();
             let bytes_per_sample = live.entry.file.bytes / (1 + separators.len() as u64);
-            let mut first = Vec::new();
-            encode_key(live.entry.bounds.smallest(), &mut first);
+            let first = encoded_key(live.entry.bounds.smallest());
             samples.extend(std::iter::once(first).chain(separators).map(|key| (key, bytes_per_sample)));
         }
         samples
@@ -285,7 +299,7 @@ impl<D: Disk, A: Readahead> RunIter<D, A> {
             };
             self.tables_done += 1;
             let live = &self.run.live_tables[at];
-            if !self.range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest()) {
+            if !live.overlaps(&self.range) {
                 continue;
             }
             let table = live.table.as_ref().map_err(|error| error.as_ref().clone())?;

@@ -9,7 +9,7 @@ use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use crate::engine::EngineState;
 use crate::error::StorageError;
 use crate::limits::{LAST_LEVEL, TABLE_BYTES_MAX};
-use crate::manifest::{Bounds, FlushPoint, TableEntry, join};
+use crate::manifest::{FlushPoint, join};
 use crate::sst::TableId;
 use crate::sst::reader::{Table, TableRef, table_name};
 use crate::sst::verify::verify_table;
@@ -27,14 +27,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 /// The durable tables of a tree at one point in time. Their files are not deleted while this value exists.
+#[derive(Clone)]
 pub struct TableSet<D: Disk> {
     pub(super) version: Rc<Version<D>>,
-}
-
-impl<D: Disk> Clone for TableSet<D> {
-    fn clone(&self) -> TableSet<D> {
-        TableSet { version: self.version.clone() }
-    }
 }
 
 impl<D: Disk> TableSet<D> {
@@ -87,11 +82,7 @@ fn assign_levels<D: Disk>(tables: Vec<Arc<Table<D>>>) -> Vec<LiveTable<D>> {
     let mut live_tables = Vec::with_capacity(tables.len());
     for (older, run) in (0..runs.len() as u64).rev().zip(&runs) {
         let level = if older == 0 { LAST_LEVEL } else { 0 };
-        live_tables.extend(run.iter().map(|table| {
-            let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
-            let entry = Arc::new(TableEntry { file: table.table_ref(), level, run: older, bounds });
-            LiveTable { entry, table: Ok(table.clone()) }
-        }));
+        live_tables.extend(run.iter().map(|table| LiveTable::new(table.clone(), level, older)));
     }
     live_tables
 }

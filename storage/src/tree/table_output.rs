@@ -11,7 +11,6 @@ use crate::engine::table_factory::TableFactory;
 use crate::error::StorageError;
 use crate::key::{CurrentEntry, KeyFilter, TreeKey, decode_key};
 use crate::limits::LAST_LEVEL;
-use crate::manifest::{Bounds, TableEntry};
 use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
 use crate::sst::writer::{SyncingTable, TableWriter, TempFile, has_large_value};
@@ -24,7 +23,6 @@ use ringkv_wire::ids::ShardId;
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::rc::Rc;
-use std::sync::Arc;
 
 /// Specifies where the output is split into tables, and which records are dropped.
 #[derive(Clone)]
@@ -92,9 +90,7 @@ impl<D: Disk> OpenedTables<D> {
                 table.with_pinning(Pinning::All).await?.reject_degraded()?;
             }
             cached.hand_over(&engine.cache, &table).await;
-            let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
-            let entry = Arc::new(TableEntry { file, level, run, bounds });
-            opened.tables.push((LiveTable { entry, table: Ok(table) }, temp_file));
+            opened.tables.push((LiveTable::new(table, level, run), temp_file));
         }
         Ok(opened)
     }

@@ -6,11 +6,11 @@
 
 use crate::disk::Disk;
 use crate::error::{DiskError, StorageError};
-use crate::key::{Direction, KeyRange, TreeKey, encode_key};
+use crate::key::{KeyRange, TreeKey, encoded_key};
 use crate::manifest::TableEntry;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::iter::MergeIter;
-use crate::tree::run::{LiveTable, Run, RunIter};
+use crate::tree::run::{LiveTable, Run};
 use crate::tree::table_output::OutputOptions;
 use crate::tree::{SharedTables, Trimmer};
 use ringkv_wire::ids::KeyspaceId;
@@ -84,10 +84,8 @@ fn age(entry: &TableEntry) -> (u8, Reverse<u64>) {
 }
 
 fn key_range(entry: &TableEntry) -> KeyRange {
-    let mut start = Vec::new();
-    let mut end = Vec::new();
-    encode_key(entry.bounds.smallest(), &mut start);
-    encode_key(entry.bounds.largest(), &mut end);
+    let start = encoded_key(entry.bounds.smallest());
+    let mut end = encoded_key(entry.bounds.largest());
     end.push(0);
     KeyRange { start, end: Some(end) }
 }
@@ -179,8 +177,7 @@ impl<D: Disk> Trimmer<'_, D> {
         let is_in_older_table = version.key_predicate(|entry| age(entry) > age(&live.entry));
         let key_filter = self.visibility.key_filter(&version);
         let log_time_ms = version.with_log_time(&self.levels.compaction_options(self.engine)).log_time_ms;
-        let run = Arc::new(Run::new(vec![live.clone()]));
-        let mut iter: RunIter<D> = RunIter::new(run, Arc::new(KeyRange::all()), Direction::Forward);
+        let mut iter = live.iter(KeyRange::all());
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
         let mut findings = Findings::default();
         let mut memory_bytes = 0;

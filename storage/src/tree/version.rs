@@ -76,7 +76,7 @@ pub struct ResumePoint {
 impl<D: Disk> Version<D> {
     /// Returns the version of a tree that was never flushed.
     pub fn empty() -> Version<D> {
-        Version { flush_point: None, runs: Vec::new(), last_lookup: AtomicU8::new(LOOKUP_NONE) }
+        Version::of(None, Vec::new())
     }
 
     /// Opens the tables of a manifest record.
@@ -203,6 +203,12 @@ impl<D: Disk> Version<D> {
     /// Returns the log time of the flush point, in milliseconds. Compaction may drop values that have expired by then.
     pub(crate) fn log_time_ms(&self) -> u64 {
         self.flush_point.as_ref().map_or(0, |at| at.log_time_ms)
+    }
+
+    /// Returns the index of the flush point, or 0 before the first flush.
+    #[inline]
+    pub fn flushed_index(&self) -> u64 {
+        self.flush_point.as_ref().map_or(0, |at| at.index)
     }
 
     /// Returns the most urgent compaction, if one is due.
@@ -405,9 +411,8 @@ impl<D: Disk> Version<D> {
 
     /// Returns the error of a closed table that overlaps `range`, if there is one.
     pub fn open_error_in(&self, range: &KeyRange) -> Option<StorageError> {
-        let overlaps = |live: &&LiveTable<D>| range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
         self.live_tables()
-            .filter(overlaps)
+            .filter(|live| live.overlaps(range))
             .find_map(|live| live.table.as_ref().err().map(|error| error.as_ref().clone()))
     }
 

@@ -12,16 +12,11 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
 /// One state of a tree, from [`Tree::view`]. It outlives the tree. Clones share one view.
+#[derive(Clone)]
 pub struct TreeView<D: Disk> {
     /// A tree that nothing writes to, and that the engine does not list.
     pub(super) fixed: Tree<D>,
     pub(super) source: Weak<TreeState<D>>,
-}
-
-impl<D: Disk> Clone for TreeView<D> {
-    fn clone(&self) -> TreeView<D> {
-        TreeView { fixed: self.fixed.clone(), source: self.source.clone() }
-    }
 }
 
 impl<D: Disk> TreeView<D> {

@@ -6,10 +6,11 @@
 //! The pool is off until the process gives it a thread with [`PagePool::serve`]. An allocation never waits for that
 //! thread and never fails for lack of a chunk, so the pool affects only timing.
 
+use crate::util::lock;
 use memmap2::{Advice, MmapMut};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 
 /// The huge page size on x86-64, and on AArch64 with 4 KiB pages.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -194,7 +195,7 @@ impl PagePool {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Changes the state, and wakes the pool's thread if it then has work.

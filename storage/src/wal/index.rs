@@ -6,14 +6,14 @@ mod spans;
 
 pub(crate) use spans::Span;
 
+use super::ShardState;
 use super::record::DiskRecord;
-use super::{HardState, ShardState};
 use ringkv_wire::ids::ShardId;
 use spans::Spans;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The location of a batch in the WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchPosition {
     /// Sequence number of the segment.
     pub segment: u64,
@@ -153,7 +153,9 @@ impl LogMetadata {
     pub(crate) fn apply(&mut self, record: &DiskRecord) -> bool {
         match record {
             DiskRecord::HardState { shard, generation, hard } => {
-                return self.set_hard_state(*shard, *generation, *hard);
+                let Some(log) = self.shards.get_mut(shard) else { return false };
+                log.state.hard = *hard;
+                log.state.generation = *generation;
             }
             DiskRecord::Shard { state, kept_index } => match self.shards.get_mut(&state.shard) {
                 Some(log) => log.replace_state(state.clone(), *kept_index),
@@ -177,13 +179,6 @@ impl LogMetadata {
             | DiskRecord::HeaderEnd { .. }
             | DiskRecord::OldestSegment(_) => {}
         }
-        true
-    }
-
-    fn set_hard_state(&mut self, shard: ShardId, generation: ringkv_wire::ids::Generation, hard: HardState) -> bool {
-        let Some(log) = self.shards.get_mut(&shard) else { return false };
-        log.state.hard = hard;
-        log.state.generation = generation;
         true
     }
 }

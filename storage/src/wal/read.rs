@@ -9,7 +9,7 @@ use super::segment::SegmentFile;
 use super::segment::batch::{self, BATCH_BYTES_MAX, Batch, Decoded, PAGE_BYTES};
 use super::segment::sector::Seed;
 use crate::disk::{Disk, DiskBuf};
-use crate::error::StorageError;
+use crate::error::{StorageError, corruption};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::rc::Rc;
@@ -78,12 +78,10 @@ impl<D: Disk> Reader<D> {
             let Some(batch) = self.read_batch(position).await? else { return Ok(None) };
             let next = position.offset + batch.bytes;
             let number = batch.number;
-            let parts =
-                decode_parts(batch.records, batch.count).map_err(|e| self.corruption(position, e.to_string()))?;
+            let parts = decode_parts(batch.records, batch.count).map_err(|e| self.corruption(position, e))?;
             for part in parts {
                 let RecordPart::Fragment { first, last, bytes } = part else { continue };
-                let entry =
-                    assembler.feed(first, last, bytes, ()).map_err(|e| self.corruption(position, e.to_string()))?;
+                let entry = assembler.feed(first, last, bytes, ()).map_err(|e| self.corruption(position, e))?;
                 let ours = entry.map(|(entry, ())| entry).filter(|entry| entry.shard == shard);
                 if let Some(entry) = ours.filter(|entry| (span.first..=span.last).contains(&entry.index)) {
                     // A batch may hold both an entry and its replacement.
@@ -130,7 +128,7 @@ impl<D: Disk> Reader<D> {
                 Decoded::ChecksumMismatch { expected, got } => {
                     Err(self.corruption(position, format!("chain checksum {got:#010x} instead of {expected:#010x}")))
                 }
-                _ => Err(self.corruption(position, "corrupt or unrelated data".to_owned())),
+                _ => Err(self.corruption(position, "corrupt or unrelated data")),
             };
         }
         Ok(None)
@@ -149,8 +147,8 @@ impl<D: Disk> Reader<D> {
         Ok(true)
     }
 
-    fn corruption(&self, position: BatchPosition, got: String) -> StorageError {
+    fn corruption(&self, position: BatchPosition, got: impl std::fmt::Display) -> StorageError {
         let path = self.window.as_ref().map(|window| window.handle.path.clone()).unwrap_or_default();
-        StorageError::Corruption { path, offset: position.offset, expected: format!("batch {}", position.number), got }
+        corruption(&path, position.offset, format!("batch {}", position.number), got)
     }
 }

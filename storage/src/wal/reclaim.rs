@@ -71,15 +71,6 @@ fn first_retained<D: Disk>(state: &State<D>, retention_bytes: u64) -> u64 {
     retained
 }
 
-pub(crate) fn unflushed_beyond<D: Disk>(state: &State<D>, retention_bytes: u64) -> Vec<(ShardId, u64)> {
-    let retained = first_retained(state, retention_bytes);
-    if is_oldest(state, retained) {
-        return Vec::new();
-    }
-    let pins = state.metadata.shards.iter();
-    pins.filter_map(|(shard, log)| log.unflushed_below(retained).map(|index| (*shard, index))).collect()
-}
-
 /// The location of a shard's oldest unflushed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unflushed {
@@ -96,25 +87,60 @@ pub(crate) fn position<D: Disk>(state: &State<D>, at: BatchPosition) -> u64 {
     at.segment.saturating_mul(bytes).saturating_add(at.offset.min(bytes))
 }
 
-pub(crate) fn oldest_unflushed<D: Disk>(state: &State<D>) -> Vec<Unflushed> {
-    let pins = state.metadata.shards.iter().filter_map(|(&shard, log)| {
-        let span = log.first_unflushed()?;
-        Some(Unflushed { shard, index: span.last, position: position(state, span.start) })
-    });
-    let mut pins: Vec<_> = pins.collect();
-    pins.sort_by_key(|pin| pin.position);
-    pins
-}
+impl<D: Disk> Wal<D> {
+    /// Returns whether [`Wal::maintain`] has work to do. Appends and [`Wal::set_flushed_index`] can create such work.
+    pub fn needs_maintenance(&self) -> bool {
+        let state = &self.shared.state.borrow();
+        let pool = &self.shared.retired.borrow();
+        let ready = state.poisoned.is_none()
+            && state.prepare_error.is_none()
+            && preallocation_target(state, pool) <= pool.zeroed_bytes();
+        let has_spare = state.prepared.len() > 1 || pool.partial.is_some();
+        !ready
+            || !pool.retired.is_empty()
+            || next_oldest(state).is_some()
+            || (may_shrink(state) && has_spare)
+            || has_surplus(state)
+    }
 
-pub(crate) fn stats<D: Disk>(state: &State<D>) -> WalStats {
-    let live: u64 = state.segments.values().map(|segment| segment.handle.bytes).sum();
-    let prepared: u64 = state.prepared.iter().map(|handle| handle.bytes).sum();
-    WalStats {
-        segments: state.segments.len() as u64,
-        prepared: state.prepared.len() as u64,
-        bytes: live + prepared,
-        disk_full: state.prepare_error.is_some(),
-        ..state.stats
+    /// Returns the position of each shard's oldest unflushed entries, oldest first. Fully flushed shards are omitted.
+    pub fn oldest_unflushed(&self) -> Vec<Unflushed> {
+        let state = &self.shared.state.borrow();
+        let pins = state.metadata.shards.iter().filter_map(|(&shard, log)| {
+            let span = log.first_unflushed()?;
+            Some(Unflushed { shard, index: span.last, position: position(state, span.start) })
+        });
+        let mut pins: Vec<_> = pins.collect();
+        pins.sort_by_key(|pin| pin.position);
+        pins
+    }
+
+    /// Returns the shards that pin segments older than the newest `retention_bytes` of the WAL.
+    ///
+    /// Each shard comes with the index up to which it must be flushed to release those segments. On a full disk, every
+    /// segment except the current one counts as too old.
+    pub fn unflushed_beyond(&self, retention_bytes: u64) -> Vec<(ShardId, u64)> {
+        let state = &self.shared.state.borrow();
+        let retained = first_retained(state, retention_bytes);
+        if is_oldest(state, retained) {
+            return Vec::new();
+        }
+        let pins = state.metadata.shards.iter();
+        pins.filter_map(|(shard, log)| log.unflushed_below(retained).map(|index| (*shard, index))).collect()
+    }
+
+    /// Returns the current statistics.
+    pub fn stats(&self) -> WalStats {
+        let state = &self.shared.state.borrow();
+        let live: u64 = state.segments.values().map(|segment| segment.handle.bytes).sum();
+        let prepared: u64 = state.prepared.iter().map(|handle| handle.bytes).sum();
+        WalStats {
+            segments: state.segments.len() as u64,
+            prepared: state.prepared.len() as u64,
+            bytes: live + prepared,
+            disk_full: state.prepare_error.is_some(),
+            ..state.stats
+        }
     }
 }
 
@@ -138,18 +164,6 @@ fn next_oldest<D: Disk>(state: &State<D>) -> Option<u64> {
         .min();
     let oldest = retained.min(pinned.unwrap_or(u64::MAX));
     (!is_oldest(state, oldest)).then_some(oldest)
-}
-
-pub(crate) fn needs_maintenance<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) -> bool {
-    let ready = state.poisoned.is_none()
-        && state.prepare_error.is_none()
-        && preallocation_target(state, pool) <= pool.zeroed_bytes();
-    let has_spare = state.prepared.len() > 1 || pool.partial.is_some();
-    !ready
-        || !pool.retired.is_empty()
-        || next_oldest(state).is_some()
-        || (may_shrink(state) && has_spare)
-        || has_surplus(state)
 }
 
 fn may_shrink<D: Disk>(state: &State<D>) -> bool {
@@ -217,7 +231,7 @@ async fn remove_from<D: Disk>(disk: &D, dir: &str, first: u64) -> Result<(), Dis
     let files = segment::list(disk, dir).await?;
     for sequence in files.into_iter().rev().take_while(|sequence| *sequence >= first) {
         disk.sync_dir(dir).await?;
-        disk.remove(&format!("{dir}/{}", segment::file_name(sequence))).await?;
+        disk.remove(&segment::path(dir, sequence)).await?;
     }
     Ok(())
 }
@@ -405,7 +419,7 @@ async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, Storage
         wal.shared.state.borrow_mut().stats.removed += 1;
         return Ok(true);
     }
-    let path = format!("{dir}/{}", segment::file_name(sequence));
+    let path = segment::path(dir, sequence);
     // A partly preallocated segment has the same name, and the recycled file replaces it.
     let partial = wal.shared.retired.borrow_mut().partial.take();
     if let Some(partial) = partial {
@@ -529,7 +543,7 @@ async fn create_empty_segment<D: Disk>(
     sequence: u64,
     bytes: u64,
 ) -> Result<SegmentFile<D::File>, DiskError> {
-    let path = format!("{dir}/{}", segment::file_name(sequence));
+    let path = segment::path(dir, sequence);
     remove_from(disk, dir, sequence).await?;
     let file = disk.open(&path, OpenMode::Create).await?;
     Ok(SegmentFile { file, sequence, path, bytes })

@@ -1,11 +1,11 @@
 //! Encoding of the records in a WAL batch, and reassembly of fragmented entries (FORMAT.md §1.3).
 
-use super::{HardState, ReplicaState, ShardState};
+use super::{HardState, ShardState};
 use bytes::{Bytes, BytesMut};
-use ringkv_wire::codec::{Put, Reader, WireError, variant};
+use ringkv_wire::codec::{Put, Reader, WireError, decode_exact};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Generation, MemberId, ReplicaId, ShardId, StoreId};
-use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Size of the header before every record.
@@ -25,67 +25,6 @@ pub(crate) struct RecordHeader {
     pub(crate) bytes: U32,
 }
 const _: () = assert!(size_of::<RecordHeader>() == RECORD_HEADER_BYTES);
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct HardStateLayout {
-    shard: U32,
-    generation: U32,
-    hard: TermAndVoteLayout,
-}
-const _: () = assert!(size_of::<HardStateLayout>() == 32);
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct TermAndVoteLayout {
-    term: U64,
-    vote_node: U32,
-    vote_store: U16,
-    voted: u8,
-    zero: u8,
-    vote_replica: U64,
-}
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct ShardStateLayout {
-    shard: U32,
-    generation: U32,
-    state: u8,
-    zero: [u8; 7],
-    hard: TermAndVoteLayout,
-    compacted_index: U64,
-    compacted_term: U64,
-    flushed_index: U64,
-    committed_index: U64,
-    config_index: U64,
-    kept_index: U64,
-    replica: U64,
-    config_bytes: U32,
-    zero_2: U32,
-}
-const _: () = assert!(size_of::<ShardStateLayout>() == 104);
-const _: () = assert!(std::mem::offset_of!(ShardStateLayout, kept_index) == 80);
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct RecoveryPointLayout {
-    batch: U64,
-    segment: U64,
-    chain: U32,
-    zero: U32,
-}
-const _: () = assert!(size_of::<RecoveryPointLayout>() == 24);
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
-struct CompactedLayout {
-    shard: U32,
-    zero: U32,
-    index: U64,
-    term: U64,
-}
-const _: () = assert!(size_of::<CompactedLayout>() == 24);
 
 /// The last batch that a recovery kept in the older segments. All fields are 0 if no older batch is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -152,26 +91,21 @@ pub enum DiskRecord {
     OldestSegment(u64),
 }
 
-fn encode_hard_state(hard: &HardState) -> TermAndVoteLayout {
+fn encode_hard_state(hard: &HardState, out: &mut Vec<u8>) {
     let vote = hard.vote.unwrap_or_default();
-    TermAndVoteLayout {
-        term: U64::new(hard.term),
-        vote_node: U32::new(vote.store.node.0),
-        vote_store: U16::new(vote.store.store),
-        voted: u8::from(hard.vote.is_some()),
-        zero: 0,
-        vote_replica: U64::new(vote.replica.0),
-    }
+    out.put_u64(hard.term);
+    vote.store.encode(out);
+    out.put(&[hard.vote.is_some().into(), 0]);
+    out.put_u64(vote.replica.0);
 }
 
-fn decode_hard_state(l: TermAndVoteLayout) -> Result<HardState, WireError> {
-    let store = StoreId::new(l.vote_node.get(), l.vote_store.get());
-    let vote = match l.voted {
-        0 => None,
-        1 => Some(MemberId { store, replica: ReplicaId(l.vote_replica.get()) }),
-        got => return Err(WireError::invalid("voted", got)),
-    };
-    Ok(HardState { term: l.term.get(), vote })
+fn decode_hard_state(r: &mut Reader) -> Result<HardState, WireError> {
+    let term = r.u64()?;
+    let store = StoreId::decode(r)?;
+    let has_voted: bool = r.variant("voted")?;
+    r.skip(1)?;
+    let replica = ReplicaId(r.u64()?);
+    Ok(HardState { term, vote: has_voted.then_some(MemberId { store, replica }) })
 }
 
 impl DiskRecord {
@@ -204,12 +138,14 @@ impl DiskRecord {
     }
 
     fn encode_body(&self, out: &mut Vec<u8>) {
+        let start = out.len();
         match self {
             DiskRecord::Entry(entry) => entry.encode(out),
             DiskRecord::HardState { shard, generation, hard } => {
-                let shard = U32::new(shard.0);
-                let generation = U32::new(generation.0);
-                out.put_layout(&HardStateLayout { shard, generation, hard: encode_hard_state(hard) });
+                out.put_u32(shard.0);
+                out.put_u32(generation.0);
+                encode_hard_state(hard, out);
+                assert_eq!(out.len() - start, 32);
             }
             DiskRecord::Shard { state, kept_index } => encode_state(state, *kept_index, out),
             DiskRecord::ShardRemoved(shard) => out.put_u32(shard.0),
@@ -218,22 +154,22 @@ impl DiskRecord {
                 out.put_u64(*index);
             }
             DiskRecord::RecoveryPoint(RecoveryPoint { batch, segment, chain }) => {
-                out.put_layout(&RecoveryPointLayout {
-                    batch: U64::new(*batch),
-                    segment: U64::new(*segment),
-                    chain: U32::new(*chain),
-                    zero: U32::ZERO,
-                })
+                out.put_u64(*batch);
+                out.put_u64(*segment);
+                out.put_u32(*chain);
+                out.put_u32(0);
+                assert_eq!(out.len() - start, 24);
             }
             DiskRecord::HeaderEnd { states, oldest, first } => {
                 [states, oldest, first].into_iter().for_each(|v| out.put_u64(*v));
             }
-            DiskRecord::Compacted { shard, index, term } => out.put_layout(&CompactedLayout {
-                shard: U32::new(shard.0),
-                zero: U32::ZERO,
-                index: U64::new(*index),
-                term: U64::new(*term),
-            }),
+            DiskRecord::Compacted { shard, index, term } => {
+                out.put_u32(shard.0);
+                out.put_u32(0);
+                out.put_u64(*index);
+                out.put_u64(*term);
+                assert_eq!(out.len() - start, 24);
+            }
             DiskRecord::OldestSegment(segment) => out.put_u64(*segment),
         }
     }
@@ -242,30 +178,24 @@ impl DiskRecord {
     fn decode(kind: u8, bytes: Bytes) -> Result<DiskRecord, WireError> {
         let mut r = Reader::new(bytes);
         let record = match kind {
-            2 => {
-                let l: HardStateLayout = r.layout()?;
-                let hard = decode_hard_state(l.hard)?;
-                DiskRecord::HardState {
-                    shard: ShardId(l.shard.get()),
-                    generation: Generation(l.generation.get()),
-                    hard,
-                }
-            }
+            2 => DiskRecord::HardState {
+                shard: ShardId(r.u32()?),
+                generation: Generation(r.u32()?),
+                hard: decode_hard_state(&mut r)?,
+            },
             3 => decode_state(&mut r)?,
             4 => DiskRecord::ShardRemoved(ShardId(r.u32()?)),
             5 => DiskRecord::Committed { shard: ShardId(r.u32()?), index: r.u64()? },
             7 => {
-                let l: RecoveryPointLayout = r.layout()?;
-                DiskRecord::RecoveryPoint(RecoveryPoint {
-                    batch: l.batch.get(),
-                    segment: l.segment.get(),
-                    chain: l.chain.get(),
-                })
+                let point = RecoveryPoint { batch: r.u64()?, segment: r.u64()?, chain: r.u32()? };
+                r.skip(4)?;
+                DiskRecord::RecoveryPoint(point)
             }
             8 => DiskRecord::HeaderEnd { states: r.u64()?, oldest: r.u64()?, first: r.u64()? },
             9 => {
-                let l: CompactedLayout = r.layout()?;
-                DiskRecord::Compacted { shard: ShardId(l.shard.get()), index: l.index.get(), term: l.term.get() }
+                let shard = ShardId(r.u32()?);
+                r.skip(4)?;
+                DiskRecord::Compacted { shard, index: r.u64()?, term: r.u64()? }
             }
             10 => DiskRecord::OldestSegment(r.u64()?),
             got => return Err(WireError::invalid("record kind", got)),
@@ -277,43 +207,42 @@ impl DiskRecord {
 
 fn encode_state(state: &ShardState, kept_index: u64, out: &mut Vec<u8>) {
     assert!(state.config.len() <= CONFIG_BYTES_MAX, "{}: configuration exceeds {CONFIG_BYTES_MAX} bytes", state.shard);
-    out.put_layout(&ShardStateLayout {
-        shard: U32::new(state.shard.0),
-        generation: U32::new(state.generation.0),
-        state: state.state as u8,
-        zero: [0; 7],
-        hard: encode_hard_state(&state.hard),
-        compacted_index: U64::new(state.compacted_index),
-        compacted_term: U64::new(state.compacted_term),
-        flushed_index: U64::new(state.flushed_index),
-        committed_index: U64::new(state.committed_index),
-        config_index: U64::new(state.config_index),
-        kept_index: U64::new(kept_index),
-        replica: U64::new(state.replica.0),
-        config_bytes: U32::new(state.config.len() as u32),
-        zero_2: U32::ZERO,
-    });
+    let start = out.len();
+    out.put_u32(state.shard.0);
+    out.put_u32(state.generation.0);
+    out.put_u8(state.state as u8);
+    out.put(&[0; 7]);
+    encode_hard_state(&state.hard, out);
+    out.put_u64(state.compacted_index);
+    out.put_u64(state.compacted_term);
+    out.put_u64(state.flushed_index);
+    out.put_u64(state.committed_index);
+    out.put_u64(state.config_index);
+    assert_eq!(out.len() - start, 80);
+    out.put_u64(kept_index);
+    out.put_u64(state.replica.0);
+    out.put_u32(state.config.len() as u32);
+    out.put_u32(0);
+    assert_eq!(out.len() - start, 104);
     out.put(&state.config);
 }
 
 fn decode_state(r: &mut Reader) -> Result<DiskRecord, WireError> {
-    let l: ShardStateLayout = r.layout()?;
-    let state: ReplicaState = variant(l.state, "replica state")?;
-    let config = Bytes::copy_from_slice(&r.take(l.config_bytes.get() as usize)?);
-    let state = ShardState {
-        shard: ShardId(l.shard.get()),
-        generation: Generation(l.generation.get()),
-        replica: ReplicaId(l.replica.get()),
-        state,
-        hard: decode_hard_state(l.hard)?,
-        compacted_index: l.compacted_index.get(),
-        compacted_term: l.compacted_term.get(),
-        flushed_index: l.flushed_index.get(),
-        committed_index: l.committed_index.get(),
-        config_index: l.config_index.get(),
-        config,
-    };
-    Ok(DiskRecord::Shard { state, kept_index: l.kept_index.get() })
+    let mut state = ShardState::new_voter(ShardId(r.u32()?), Generation(r.u32()?));
+    state.state = r.variant("replica state")?;
+    r.skip(7)?;
+    state.hard = decode_hard_state(r)?;
+    state.compacted_index = r.u64()?;
+    state.compacted_term = r.u64()?;
+    state.flushed_index = r.u64()?;
+    state.committed_index = r.u64()?;
+    state.config_index = r.u64()?;
+    let kept_index = r.u64()?;
+    state.replica = ReplicaId(r.u64()?);
+    let config_bytes = r.u32()? as usize;
+    r.skip(4)?;
+    state.config = Bytes::copy_from_slice(&r.take(config_bytes)?);
+    Ok(DiskRecord::Shard { state, kept_index })
 }
 
 /// A complete record or a fragment of an entry.
@@ -342,14 +271,9 @@ pub(crate) fn decode_parts(records: Bytes, count: u32) -> Result<Vec<RecordPart>
 }
 
 /// Reassembles entries from fragments. `P` is the position at which an entry started.
+#[derive(Default)]
 pub(crate) struct Assembler<P> {
     pending: Option<(BytesMut, P)>,
-}
-
-impl<P> Default for Assembler<P> {
-    fn default() -> Assembler<P> {
-        Assembler { pending: None }
-    }
 }
 
 impl<P> Assembler<P> {
@@ -367,7 +291,7 @@ impl<P> Assembler<P> {
         if first {
             self.pending = None;
             if last {
-                return Ok(Some((decode_entry(bytes)?, position)));
+                return Ok(Some((decode_exact(bytes, Entry::decode)?, position)));
             }
             self.pending = Some((BytesMut::from(&bytes[..]), position));
             return Ok(None);
@@ -375,16 +299,9 @@ impl<P> Assembler<P> {
         let Some((mut buffer, start)) = self.pending.take() else { return Ok(None) };
         buffer.extend_from_slice(&bytes);
         if last {
-            return Ok(Some((decode_entry(buffer.freeze())?, start)));
+            return Ok(Some((decode_exact(buffer.freeze(), Entry::decode)?, start)));
         }
         self.pending = Some((buffer, start));
         Ok(None)
     }
-}
-
-fn decode_entry(bytes: Bytes) -> Result<Entry, WireError> {
-    let mut r = Reader::new(bytes);
-    let entry = Entry::decode(&mut r)?;
-    r.finish()?;
-    Ok(entry)
 }

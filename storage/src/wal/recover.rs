@@ -65,12 +65,8 @@ async fn prepare_dir<D: Disk>(disk: &D, dir: &str) -> Result<(), StorageError> {
 /// This is normally the last batch that a later header marks as synced. If the newest segment is at most 25% full, it
 /// is the last batch before that segment, so that repeated restarts do not accumulate segments.
 fn choose_recovery_point<F>(scanner: &Scanner, scanned: &[ScannedSegment<F>], segment_bytes: u64) -> RecoveryPoint {
-    let durable = scanner.accepted.iter().rev().find(|batch| batch.number <= scanner.synced);
-    let durable = durable.map_or(RecoveryPoint::default(), |t| RecoveryPoint {
-        batch: t.number,
-        segment: t.segment,
-        chain: t.chain,
-    });
+    let durable =
+        scanner.accepted.iter().rev().find(|point| point.batch <= scanner.synced).copied().unwrap_or_default();
     match scanned.last() {
         Some(last) if last.end <= segment_bytes / 4 && last.previous_batch.batch < durable.batch => last.previous_batch,
         _ => durable,
@@ -169,10 +165,8 @@ impl RecoverySegment<'_> {
         let front = usize::from(self.recovery_point.is_some());
         header.splice(front..front, removed);
         let first_batch = stream.next_number;
-        let mut positions = Vec::new();
         let closing = HeaderEnd { first_batch, oldest_segment: self.oldest };
-        let on_placed = |_: &Entry, start_batch, end_batch| positions.push((start_batch, end_batch));
-        let batches = segment::pack_header(header, self.to_rewrite, closing, self.batch_bytes, on_placed);
+        let (batches, positions) = segment::pack_header(header, self.to_rewrite, closing, self.batch_bytes);
         let mut bufs = Vec::new();
         let mut offset = 0;
         let mut offsets = Vec::new();
@@ -213,7 +207,7 @@ async fn write_all<D: Disk>(disk: &D, handle: &SegmentFile<D::File>, bufs: Vec<D
 async fn remove_segments<D: Disk>(disk: &D, dir: &str, files: impl Iterator<Item = u64>) -> Result<u64, StorageError> {
     let mut removed = 0;
     for file in files {
-        disk.remove(&format!("{dir}/{}", segment::file_name(file))).await?;
+        disk.remove(&segment::path(dir, file)).await?;
         removed += 1;
     }
     if removed > 0 {

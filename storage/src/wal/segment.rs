@@ -32,8 +32,13 @@ pub(crate) fn batch_bytes(segment_bytes: u64) -> usize {
 }
 
 /// Returns the file name of a segment.
-pub(crate) fn file_name(sequence: u64) -> String {
+pub fn file_name(sequence: u64) -> String {
     format!("segment-{sequence:016x}.log")
+}
+
+/// Returns the path of segment `sequence` in the WAL directory `dir`.
+pub(crate) fn path(dir: &str, sequence: u64) -> String {
+    format!("{dir}/{}", file_name(sequence))
 }
 
 /// Parses the sequence number from a file name. Returns `None` if the name is not a segment's.
@@ -120,48 +125,42 @@ pub(crate) struct HeaderEnd {
 
 /// Packs the `header` records, the rewritten `entries` and the closing record into batches of at most `batch_bytes`.
 ///
-/// For each entry, `on_placed` receives the positions in the result of its first and last batch.
+/// Returns the batches and, for each entry, the positions among them of its first and its last batch.
 pub(crate) fn pack_header(
     header: Vec<DiskRecord>,
     entries: &[Entry],
     end: HeaderEnd,
     batch_bytes: usize,
-    mut on_placed: impl FnMut(&Entry, usize, usize),
-) -> Vec<BatchBuilder> {
+) -> (Vec<BatchBuilder>, Vec<(usize, usize)>) {
     let states = header.iter().filter(|record| matches!(record, DiskRecord::Shard { .. })).count() as u64;
     let HeaderEnd { first_batch, oldest_segment } = end;
     let mut batches = vec![BatchBuilder::new(batch_bytes)];
-    let mut last = 0;
-    for record in header.iter().chain(std::iter::once(&DiskRecord::HeaderEnd {
-        states,
-        oldest: oldest_segment,
-        first: first_batch,
-    })) {
-        if matches!(record, DiskRecord::HeaderEnd { .. }) {
-            for entry in entries {
-                let start_batch = pack_entry(entry, batch_bytes, &mut batches);
-                last = batches.len() - 1;
-                on_placed(entry, start_batch, last);
-            }
-        }
-        if !batches[last].put(record) {
-            batches.push(BatchBuilder::new(batch_bytes));
-            last += 1;
-            assert!(batches[last].put(record), "a header record must fit in an empty batch");
-        }
-    }
-    batches
+    header.iter().for_each(|record| pack_record(record, batch_bytes, &mut batches));
+    let positions = entries.iter().map(|entry| pack_entry(entry, batch_bytes, &mut batches)).collect();
+    let closing = DiskRecord::HeaderEnd { states, oldest: oldest_segment, first: first_batch };
+    pack_record(&closing, batch_bytes, &mut batches);
+    (batches, positions)
 }
 
-/// Appends an entry to `batches`, adding batches as needed. Returns the position of the batch in which the entry
-/// starts.
-fn pack_entry(entry: &Entry, batch_bytes: usize, batches: &mut Vec<BatchBuilder>) -> usize {
+/// Adds `record` to the last of `batches`, or to a new batch if it does not fit.
+fn pack_record(record: &DiskRecord, batch_bytes: usize, batches: &mut Vec<BatchBuilder>) {
+    if !batches.last_mut().is_some_and(|last| last.put(record)) {
+        let mut batch = BatchBuilder::new(batch_bytes);
+        let fits = batch.put(record);
+        assert!(fits, "a header record must fit in an empty batch");
+        batches.push(batch);
+    }
+}
+
+/// Appends an entry to `batches`, adding batches as needed. Returns the positions of the batches in which the entry
+/// starts and ends.
+fn pack_entry(entry: &Entry, batch_bytes: usize, batches: &mut Vec<BatchBuilder>) -> (usize, usize) {
     let mut written = 0;
     let mut start_batch = None;
     loop {
         let last = batches.len() - 1;
         match batches[last].put_entry(entry, written, batch_bytes) {
-            batch::PutResult::Done => return start_batch.unwrap_or(last),
+            batch::PutResult::Done => return (start_batch.unwrap_or(last), last),
             batch::PutResult::Partial(now) => {
                 start_batch = start_batch.or(Some(last));
                 written = now;

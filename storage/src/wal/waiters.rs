@@ -5,10 +5,11 @@
 //! others.
 
 use crate::error::StorageError;
+use crate::util::lock;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
 /// The wakers of all waiting append futures, by append ID.
@@ -20,7 +21,7 @@ pub(crate) struct Waiters {
 
 impl Waiters {
     pub(crate) fn register(&self, id: u64, waker: &Waker) {
-        let mut wakers = self.wakers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wakers = lock(&self.wakers);
         wakers.entry(id).and_modify(|old| old.clone_from(waker)).or_insert_with(|| waker.clone());
         drop(wakers);
         // A write may have completed since the caller has polled it.
@@ -30,7 +31,7 @@ impl Waiters {
     }
 
     pub(crate) fn unregister(&self, id: u64) {
-        self.wakers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        lock(&self.wakers).remove(&id);
     }
 
     /// Returns whether a write may have completed since the last call.
@@ -40,7 +41,7 @@ impl Waiters {
 
     /// Wakes every waiting future. One that must wait longer registers again.
     pub(crate) fn wake_all(&self) {
-        let next = || self.wakers.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+        let next = || lock(&self.wakers).pop_first();
         std::iter::from_fn(next).for_each(|(_, waker)| waker.wake());
     }
 }

@@ -93,7 +93,7 @@ pub(crate) struct State<D: Disk> {
     pub(crate) stats: WalStats,
     queue: VecDeque<PendingAppend>,
     /// Total size of the entries in `queue`.
-    queued_bytes: usize,
+    pub(crate) queued_bytes: usize,
     ready: VecDeque<SealedBatch<D::File>>,
     in_flight: VecDeque<InFlightWrite>,
     /// The writes that were in flight when the WAL was poisoned.
@@ -251,13 +251,11 @@ impl<D: Disk> State<D> {
 
     fn advance_durable(&mut self) -> bool {
         let before = self.durable;
-        while self.in_flight.front().is_some_and(|pending| pending.written) {
-            if let Some(pending) = self.in_flight.pop_front() {
-                assert!(pending.number == self.durable + 1);
-                self.durable = pending.number;
-                self.stats.batches += 1;
-                self.stats.syncs += 1;
-            }
+        while let Some(pending) = self.in_flight.pop_front_if(|pending| pending.written) {
+            assert!(pending.number == self.durable + 1);
+            self.durable = pending.number;
+            self.stats.batches += 1;
+            self.stats.syncs += 1;
         }
         while self.pending_headers.front().is_some_and(|(_, last)| *last <= self.durable) {
             self.pending_headers.pop_front();
@@ -295,11 +293,6 @@ impl<D: Disk> State<D> {
                 let _unacknowledged = pending.write.await;
             }
         }
-    }
-
-    /// Returns the total size of the entries that are not yet in a batch.
-    pub(crate) fn queued_bytes(&self) -> usize {
-        self.queued_bytes
     }
 
     /// Builds and starts batches while the in-flight limit allows. Returns whether an append was rejected.
@@ -562,11 +555,9 @@ impl<D: Disk> State<D> {
         let first_batch = self.stream.next_number;
         let oldest_segment = self.oldest;
         let rewrites = self.take_rewrites();
-        let mut positions = Vec::new();
         let header = segment::header_records(&self.metadata, None, |_| u64::MAX);
-        let on_placed = |_: &Entry, start_batch, end_batch| positions.push((start_batch, end_batch));
-        let batches =
-            segment::pack_header(header, &rewrites, HeaderEnd { first_batch, oldest_segment }, batch_bytes, on_placed);
+        let (batches, positions) =
+            segment::pack_header(header, &rewrites, HeaderEnd { first_batch, oldest_segment }, batch_bytes);
         self.pending_headers.push_back((first_batch, first_batch + batches.len() as u64 - 1));
         assert!(
             (batches.len() * batch_bytes) as u64 <= self.segment_space().0,

@@ -6,6 +6,7 @@ use crate::harness::{DIR, SHARD, flush_point, options};
 use bytes::Bytes;
 use pollster::block_on;
 use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
@@ -77,6 +78,6 @@ fn engine_works_on_the_uring_disk() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    uring.block_on(write_and_reopen(UringDisk::open(dir.path(), uring.clone()).unwrap())).unwrap();
+    uring.block_on(write_and_reopen(UringDisk::with_root(Root::open(dir.path()).unwrap(), uring.clone()))).unwrap();
     uring.shutdown().unwrap();
 }

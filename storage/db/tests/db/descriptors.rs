@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use pollster::block_on;
 use ringkv_db::{Db, Tree};
 use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
@@ -125,7 +126,7 @@ fn engine_has_more_tables_than_descriptors() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     block_on(use_many_tables(PosixDisk::open(dirs[0].path()).unwrap()));
     let Some(uring) = or_skip("io_uring", Uring::new(UringOptions::default())) else { return };
-    uring.block_on(use_many_tables(UringDisk::open(dirs[1].path(), uring.clone()).unwrap())).unwrap();
+    uring.block_on(use_many_tables(UringDisk::with_root(Root::open(dirs[1].path()).unwrap(), uring.clone()))).unwrap();
     uring.shutdown().unwrap();
 }
 

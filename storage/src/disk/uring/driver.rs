@@ -17,7 +17,7 @@
 mod op;
 mod slab;
 
-pub use op::{CancelOnDrop, Op, OpResult, to_result};
+pub use op::{Op, OpResult, to_result};
 
 use io_uring::squeue::Entry;
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, types};
@@ -27,7 +27,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -170,8 +169,8 @@ impl Uring {
 
     /// Submits queued entries, runs the kernel's deferred task work, and dispatches completions. Never blocks.
     pub fn poll(&self) -> Result<PollStats, UringError> {
-        let submitted = self.enter(0)?;
-        Ok(PollStats { submitted, completed: self.drain() })
+        let submitted = self.0.enter(0, false)?;
+        Ok(PollStats { submitted, completed: self.0.drain() })
     }
 
     /// Submits the entries of the submission queue, and leaves all completions and errors to the next poll.
@@ -196,7 +195,7 @@ impl Uring {
     pub(super) fn submit_if_many(&self) {
         let many = self.0.state.borrow_mut().uring.submission().len() >= EARLY_SUBMIT_ENTRIES;
         if many {
-            let _reported_by_next_poll = self.enter(0);
+            let _reported_by_next_poll = self.0.enter(0, false);
         }
     }
 
@@ -208,8 +207,8 @@ impl Uring {
         if first.completed > 0 || self.in_flight() == 0 {
             return Ok(first);
         }
-        let submitted = first.submitted + self.enter(1)?;
-        Ok(PollStats { submitted, completed: self.drain() })
+        let submitted = first.submitted + self.0.enter(1, false)?;
+        Ok(PollStats { submitted, completed: self.0.drain() })
     }
 
     /// Sleeps in the kernel until a completion arrives or `timeout` passes, then dispatches completions.
@@ -219,7 +218,7 @@ impl Uring {
         if !self.0.wait_timeout(timeout)? {
             return self.poll();
         }
-        Ok(PollStats { submitted: 0, completed: self.drain() })
+        Ok(PollStats { submitted: 0, completed: self.0.drain() })
     }
 
     /// Runs `future` to completion on this thread while driving io_uring. Intended for tools and tests.
@@ -269,22 +268,6 @@ impl Uring {
         // Retain the memory before the kernel sees it. It also stays retained if the registration fails.
         state.registered.push(memory);
         register(&state.uring.submitter())
-    }
-
-    fn enter(&self, min_complete: u32) -> Result<usize, UringError> {
-        self.0.enter(min_complete, false)
-    }
-
-    fn drain(&self) -> usize {
-        self.0.drain()
-    }
-}
-
-impl AsFd for Uring {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        let raw = self.0.state.borrow().uring.as_raw_fd();
-        // SAFETY: The descriptor stays open until `Inner` is dropped, and `self` keeps `Inner` alive.
-        unsafe { BorrowedFd::borrow_raw(raw) }
     }
 }
 

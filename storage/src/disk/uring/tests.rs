@@ -26,7 +26,7 @@ fn uring_disk_passes_conformance_suite() {
 fn durable_write_succeeds_only_if_all_bytes_were_written() {
     let Some(uring) = small_uring() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let disk = UringDisk::open(dir.path(), uring.clone()).unwrap();
+    let disk = UringDisk::with_root(Root::open(dir.path()).unwrap(), uring.clone());
     let file = uring.block_on(disk.open("a", OpenMode::Create)).unwrap().unwrap();
     let file = file.file().unwrap();
     let check = |result| check_durable_write(&file, 0, 4096, result);
@@ -41,7 +41,7 @@ fn durable_write_succeeds_only_if_all_bytes_were_written() {
 fn shutdown_waits_for_durable_writes_in_flight() {
     let Some(uring) = small_uring() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let disk = UringDisk::open(dir.path(), uring.clone()).unwrap();
+    let disk = UringDisk::with_root(Root::open(dir.path()).unwrap(), uring.clone());
     let file = uring.block_on(disk.open("a", OpenMode::Create)).unwrap().unwrap();
     uring.block_on(disk.allocate(&file, 1 << 20)).unwrap().unwrap();
     let mut waiting: Vec<_> =
@@ -65,7 +65,7 @@ fn shutdown_waits_for_durable_writes_in_flight() {
 #[test]
 fn full_disk_reports_no_space_and_undoes_the_allocation() {
     let (Some(uring), Some(tiny)) = (small_uring(), Tmpfs::mount(tempfile::tempdir().unwrap(), 1)) else { return };
-    let disk = UringDisk::open(tiny.path(), uring.clone()).unwrap();
+    let disk = UringDisk::with_root(Root::open(tiny.path()).unwrap(), uring.clone());
     let steps = async {
         let file = disk.open("seg", OpenMode::Create).await.unwrap();
         disk.allocate(&file, 64 << 10).await.unwrap();

@@ -7,10 +7,11 @@
 use super::{ConcurrentMemtable, StoredRecord};
 use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey};
 use crate::memtable::sort_prefix::SortPrefixes;
+use crate::util::lock;
 use ringkv_wire::ids::KeyspaceId;
 use std::cmp::Ordering as Order3;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 /// Number of records by which prefetching runs ahead of the iterator.
 const PREFETCH_DISTANCE: usize = 8;
@@ -47,7 +48,7 @@ impl SortKey {
 impl ConcurrentMemtable {
     /// Returns sorted runs that cover all records written so far, newest run first.
     pub(crate) fn sorted_runs(&self) -> Vec<Arc<[u32]>> {
-        let mut order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut order = lock(&self.order);
         let used = self.used.load(Ordering::Acquire);
         let from = order.covered_words.max(1);
         if from < used {

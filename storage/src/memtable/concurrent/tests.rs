@@ -129,7 +129,7 @@ fn old_version_of_an_often_overwritten_key_is_found_in_few_steps() {
     const WRITES: u64 = 400_000;
     let (memtable, mut writer) = ConcurrentMemtable::new(MemtableMemory::new(24 << 20), 5);
     (1..=WRITES).for_each(|version| write(&mut writer, version, b"hot", Some(&version.to_le_bytes()), NEVER_MS));
-    let (_, newest) = memtable.find((KEYSPACE, b"hot"), hash(b"hot")).unwrap();
+    let newest = memtable.search((KEYSPACE, b"hot"), memtable.tag(hash(b"hot"))).1.unwrap();
     for version in (0..100).chain((100..=WRITES).rev().step_by(97)) {
         let path = std::iter::successors(Some(newest), |offset| memtable.step_back(*offset, version));
         let steps = path.take_while(|offset| memtable.at(*offset).version > version).count();

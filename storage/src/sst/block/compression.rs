@@ -15,21 +15,17 @@ const SKIP_MAX: u32 = 15;
 pub enum Compression {
     /// No compression.
     #[default]
-    None,
+    None = 0,
     /// LZ4, which decompresses fastest. Values above 1 MiB get a fast level of Zstandard, which can work in steps.
-    Lz4,
+    Lz4 = 1,
     /// Zstandard, which compresses better than LZ4 but decompresses several times slower.
-    Zstd,
+    Zstd = 2,
 }
 
 impl Compression {
     /// Returns the number that identifies this codec in a block trailer.
     pub fn kind(self) -> u8 {
-        match self {
-            Compression::None => 0,
-            Compression::Lz4 => 1,
-            Compression::Zstd => 2,
-        }
+        self as u8
     }
 
     /// Returns the codec with the trailer number `kind`, or `None` if the number is unknown.

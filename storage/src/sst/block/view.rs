@@ -3,7 +3,7 @@
 //! A point lookup scans the 1-byte hash tags and decodes only entries whose tag matches. A seek uses binary search over
 //! the entry offsets.
 
-use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, decode_key, encode_key};
+use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, decode_key, encoded_key};
 use crate::util::varint;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
@@ -42,19 +42,11 @@ fn position(tag: u8, tags: &[u8]) -> Option<usize> {
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'b> {
     /// The encoded key without the block's shared prefix.
-    suffix: &'b [u8],
+    pub(crate) suffix: &'b [u8],
     /// The key's version, value and expiry time.
     pub record: Record<'b>,
     /// End offset of this entry in the block's entry area.
     end: usize,
-}
-
-impl Entry<'_> {
-    /// Returns the encoded key without the block's shared prefix.
-    #[inline]
-    pub(crate) fn suffix(&self) -> &[u8] {
-        self.suffix
-    }
 }
 
 /// A borrowed view of a verified block, split into prefix, offsets, tags and entries.
@@ -156,7 +148,8 @@ impl<'b> BlockView<'b> {
         decode_key(&encoded).map(|(keyspace, key)| (keyspace, Bytes::copy_from_slice(key)))
     }
 
-    /// Replaces the contents of `out` with the encoded key of `entry`, in the format of [`encode_key`].
+    /// Replaces the contents of `out` with the encoded key of `entry`, in the format of
+    /// [`encode_key`](crate::key::encode_key).
     pub(crate) fn encode_key_of(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
         out.clear();
         out.extend_from_slice(self.prefix);
@@ -203,8 +196,7 @@ impl<'b> BlockView<'b> {
     /// Slow path for a block with several keyspaces, whose prefix is shorter than a keyspace ID.
     #[cold]
     fn position_by_encoded_key(&self, from: usize, key: TreeKey<'_>, hash: u64) -> Option<usize> {
-        let mut encoded = Vec::with_capacity(KEYSPACE_BYTES + key.1.len());
-        encode_key(key, &mut encoded);
+        let encoded = encoded_key(key);
         self.find_by_tag(from, hash, |entry| self.compare(entry, &encoded) == Ordering::Equal).map(|(at, _)| at)
     }
 

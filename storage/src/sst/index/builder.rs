@@ -1,7 +1,7 @@
 //! Builds an index section in pages, so that no step copies or encodes the whole index of a large table.
 
 use super::{IndexEntry, STEP_BLOCKS, prefix};
-use crate::key::TreeKey;
+use crate::key::{TreeKey, common_prefix_len};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32, U64};
 
@@ -9,7 +9,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 pub(super) fn separator<'k>(before: Option<TreeKey<'_>>, first: TreeKey<'k>) -> TreeKey<'k> {
     match before {
         Some((keyspace, key)) if keyspace == first.0 => {
-            let common = key.iter().zip(first.1).take_while(|(a, b)| a == b).count();
+            let common = common_prefix_len(key, first.1);
             (first.0, &first.1[..(common + 1).min(first.1.len())])
         }
         _ => (first.0, &[]),

@@ -8,7 +8,7 @@
 //!
 //! Without these arrays and their interpolation table, gets from cached tables cost a node about 50% more CPU time.
 
-use crate::key::TreeKey;
+use crate::key::{TreeKey, common_prefix_len};
 use crate::sst::index::interpolation::InterpolationTable;
 use crate::sst::index::{Index, STEP_BLOCKS, Seek, prefix};
 use crate::throttle::yield_budget::YieldBudget;
@@ -32,7 +32,7 @@ impl SearchAids {
     /// Builds the structures for a verified index.
     pub(crate) async fn new(index: &Index<'_>) -> SearchAids {
         if index.keyspace().is_some() {
-            let interpolation = InterpolationTable::new(index.prefixes()).await;
+            let interpolation = InterpolationTable::new(index.prefixes).await;
             return SearchAids { interpolation, keyspaces: Box::default() };
         }
         let mut yielder = YieldBudget::default();
@@ -94,7 +94,7 @@ impl KeyspacePrefixes {
         let rest = first_block + 1..numbers.end;
         let lowest = separator(rest.clone().next()?);
         let highest = separator(rest.end - 1);
-        let shared = lowest.iter().zip(highest).take_while(|(a, b)| a == b).count();
+        let shared = common_prefix_len(lowest, highest);
         let mut prefixes = Vec::with_capacity(1 + rest.len());
         prefixes.push(U64::ZERO);
         for from in rest.step_by(STEP_BLOCKS) {

@@ -40,7 +40,7 @@ impl PageDirectory {
     /// Builds the directory from a verified `index` and the bytes of its section.
     pub fn new(index: &Index<'_>, section: &[u8]) -> PageDirectory {
         let blocks = index.blocks();
-        let first_prefixes = (0..blocks).step_by(PREFIXES_PER_PAGE).filter_map(|number| index.prefix(number)).collect();
+        let first_prefixes = index.prefixes.iter().step_by(PREFIXES_PER_PAGE).map(|prefix| prefix.get()).collect();
         let mut directory =
             PageDirectory { blocks, first_prefixes, checksums: Box::default(), keyspace: index.keyspace() };
         let sum = |page| crc32c::crc32c(section.get(directory.page_range(page)).unwrap_or_default());
@@ -202,10 +202,6 @@ impl<D: Disk> Table<D> {
             return Err(corruption(self.path(), offset, expected, format!("{crc:#010x}")));
         }
         Ok(Block::from_raw(bytes))
-    }
-
-    fn missing_block_error(&self, number: usize) -> StorageError {
-        corruption(self.path(), self.footer().index.range.start, format!("block {number}"), "none")
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::cache::BlockSlots;
 use crate::disk::{Disk, Mapped};
-use crate::error::{StorageError, corruption};
+use crate::error::{StorageError, check_crc, corruption};
 use crate::sst::context::{MemoryBudget, Reservation};
 use crate::sst::filter::Filter;
 use crate::sst::footer::{Footer, Section};
@@ -118,10 +118,7 @@ impl<D: Disk> SectionLoader<'_, D> {
             yielder.consume(part.len() / 8).await;
             crc = crc32c::crc32c_append(crc, part);
         }
-        if crc != section.crc {
-            let expected = format!("crc {:#010x}", section.crc);
-            return Err(corruption(self.path, section.range.start, expected, format!("{crc:#010x}")));
-        }
+        check_crc(self.path, section.range.start, section.crc, crc)?;
         Ok(bytes)
     }
 }

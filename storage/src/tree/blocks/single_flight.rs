@@ -50,7 +50,7 @@ impl Semaphore {
             })
             .await;
         }
-        self.used.set(self.used.get() + units);
+        self.used.update(|used| used + units);
         Permit(self, units)
     }
 }
@@ -60,7 +60,7 @@ struct Permit<'s>(&'s Semaphore, usize);
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        self.0.used.set(self.0.used.get() - self.1);
+        self.0.used.update(|used| used - self.1);
         self.0.first_waiter.take().into_iter().for_each(Waker::wake);
     }
 }

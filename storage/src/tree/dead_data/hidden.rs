@@ -7,12 +7,12 @@
 use crate::compaction::activity::Load;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::key::{Direction, KeyRange};
+use crate::key::KeyRange;
 use crate::limits::LAST_LEVEL;
 use crate::sst::reader::Table;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::blocks::block_fetch::CachedFetcher;
-use crate::tree::run::{LiveTable, Run, RunIter};
+use crate::tree::run::{LiveTable, Run};
 use crate::tree::version::{Version, get_from_table};
 use crate::tree::{Compactor, LookupKey};
 use std::sync::Arc;
@@ -57,8 +57,7 @@ impl<D: Disk> Compactor<'_, D> {
     /// Returns the bytes and the number of the entries that `live` hides in the `older` runs.
     async fn hidden_by(&self, live: &LiveTable<D>, older: &[Arc<Run<D>>]) -> Result<(u64, u64), StorageError> {
         let stride = live.table.as_ref().map_or(0, |table| table.properties().entries).div_ceil(SAMPLES).max(1);
-        let run = Arc::new(Run::new(vec![live.clone()]));
-        let mut iter: RunIter<D> = RunIter::new(run, Arc::new(KeyRange::all()), Direction::Forward);
+        let mut iter = live.iter(KeyRange::all());
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
         let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
         let block_bytes = self.engine.options.dense_block_bytes.unwrap_or(self.engine.options.block_bytes);

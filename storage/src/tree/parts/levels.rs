@@ -6,7 +6,7 @@ use crate::compaction::picker::{Backlog, CompactionOptions, Exemption, backlog, 
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::key::encode_key;
+use crate::key::encoded_key;
 use crate::manifest::{Edit, FlushPoint};
 use crate::sst::reader::Table;
 use crate::throttle::LevelSizes;
@@ -94,7 +94,7 @@ impl<D: Disk> Levels<D> {
 
     /// Returns the index of [`Levels::flushed`], or 0 if there is none.
     pub fn flushed_index(&self) -> u64 {
-        self.version.borrow().flush_point.as_ref().map_or(0, |at| at.index)
+        self.version.borrow().flushed_index()
     }
 
     /// Returns the number of durable tables.
@@ -204,7 +204,7 @@ impl<D: Disk> Levels<D> {
         let options = &engine.options;
         // The constant part lets a small tree take a few flushes.
         let tree_bytes_max = 2 * self.table_bytes() + options.table_bytes * options.runs_max as u64;
-        self.picker.holders.set(self.picker.holders.get() + 1);
+        self.picker.holders.update(|holders| holders + 1);
         self.set_exemption(engine, Some(Exemption { first_number: engine.ids.next_file_number(), tree_bytes_max }));
     }
 
@@ -261,12 +261,7 @@ impl<D: Disk> Levels<D> {
     pub(crate) fn level0_split(&self, engine: &EngineState<D>) -> (Vec<Vec<u8>>, u64) {
         let version = self.version();
         let (boundaries, min_table_bytes) = level0_split(&version.table_metas(), &engine.compaction_options());
-        let encoded = |key| {
-            let mut encoded = Vec::new();
-            encode_key(key, &mut encoded);
-            encoded
-        };
-        (boundaries.into_iter().map(encoded).collect(), min_table_bytes)
+        (boundaries.into_iter().map(encoded_key).collect(), min_table_bytes)
     }
 
     /// Updates the throttle's inputs after a change of the tables, their dead data or the exemption.

@@ -5,6 +5,7 @@ use crate::key::{Direction, KeyRange, encode_key};
 use crate::memtable::Memtable;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
+use std::sync::Arc;
 
 type Key = (u32, &'static str);
 

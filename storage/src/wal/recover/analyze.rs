@@ -53,7 +53,7 @@ impl EndEvidence {
     /// [`StorageError::Corruption`] if acknowledged batches may be missing. No crash can cause that.
     pub fn check(self, dir: &str, durable_batch: u64) -> Result<(), StorageError> {
         if let Some(sequence) = self.incomplete_segment {
-            let path = format!("{dir}/{}", segment::file_name(sequence));
+            let path = segment::path(dir, sequence);
             let offset = if sequence == self.last_segment { self.end_offset } else { 0 };
             return Err(corruption(
                 &path,
@@ -96,7 +96,7 @@ pub(super) async fn analyze<D: Disk>(
     let mut scanned = Vec::new();
     for (at, (sequence, header)) in chain.iter().enumerate() {
         let mut reader = source.open(*sequence).await?;
-        let previous_batch = last_recovery_point(&scanner);
+        let previous_batch = scanner.accepted.last().copied().unwrap_or_default();
         let until = chain.get(at + 1).and_then(|(_, next)| next.recovery_point);
         let Some(end) = scanner.scan_segment(&mut reader, *header, until, on_record).await? else { break };
         scanner.forget_flushed(previous_batch.batch, flushed);
@@ -123,14 +123,6 @@ pub(super) async fn analyze<D: Disk>(
     check_oldest_exists(source.dir, &scanner, scanned.last())?;
     check_first_indexes(source.dir, &scanner)?;
     Ok(Analysis { scanner, scanned, max_batch, end, report })
-}
-
-fn last_recovery_point(scanner: &Scanner) -> RecoveryPoint {
-    scanner.accepted.last().map_or(RecoveryPoint::default(), |batch| RecoveryPoint {
-        batch: batch.number,
-        segment: batch.segment,
-        chain: batch.chain,
-    })
 }
 
 /// Checks the data after the last accepted batch, in its segment and in all newer files. Returns the highest batch
@@ -190,12 +182,7 @@ fn check_no_missing_segments<F>(
         Some(None) => "an incomplete segment header",
         Some(Some(_)) => "a segment header that does not continue the WAL",
     };
-    Err(StorageError::Corruption {
-        path: format!("{dir}/{}", segment::file_name(missing)),
-        offset: 0,
-        expected: format!("all segments from {} onward", scanner.oldest),
-        got: got.to_owned(),
-    })
+    Err(corruption(&segment::path(dir, missing), 0, format!("all segments from {} onward", scanner.oldest), got))
 }
 
 /// Checks that the oldest needed segment is not newer than the last one. Recovery would otherwise delete live segments.
@@ -204,8 +191,7 @@ fn check_oldest_exists<F>(dir: &str, scanner: &Scanner, last: Option<&ScannedSeg
         return Ok(());
     };
     let expected = format!("an oldest needed segment of at most {last}");
-    let got = scanner.oldest.to_string();
-    Err(StorageError::Corruption { path: dir.to_owned(), offset: 0, expected, got })
+    Err(corruption(dir, 0, expected, scanner.oldest))
 }
 
 /// Checks that each shard's first entry directly follows its compacted index.
@@ -214,12 +200,7 @@ fn check_first_indexes(dir: &str, scanner: &Scanner) -> Result<(), StorageError>
         let next = log.state.compacted_index.saturating_add(1);
         if let Some(first) = log.first_index().filter(|first| *first != next) {
             let expected = format!("entries of {shard} to start at index {next}");
-            return Err(StorageError::Corruption {
-                path: dir.to_owned(),
-                offset: 0,
-                expected,
-                got: format!("{first}"),
-            });
+            return Err(corruption(dir, 0, expected, first));
         }
     }
     Ok(())

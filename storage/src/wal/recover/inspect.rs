@@ -81,6 +81,4 @@ pub async fn inspect<D: Disk>(
 }
 
 /// Returns the file name of a segment within the WAL directory.
-pub fn segment_name(sequence: u64) -> String {
-    crate::wal::segment::file_name(sequence)
-}
+pub use crate::wal::segment::file_name as segment_name;

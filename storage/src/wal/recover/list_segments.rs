@@ -32,9 +32,7 @@ pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Resul
         if offset == 0 {
             first_batch = batch.number;
         }
-        let records = batch.records.clone();
-        let count = batch.count;
-        let all = decode_parts(records, count).map_err(|e| reader.corruption(offset, "records", e.to_string()))?;
+        let all = decode_parts(batch.records, batch.count).map_err(|e| reader.corruption(offset, "records", e))?;
         for part in all {
             match part {
                 RecordPart::Complete(DiskRecord::Shard { .. }) => states += 1,

@@ -21,14 +21,6 @@ const IN_FLIGHT_BYTES: u64 = (IN_FLIGHT_MAX * BATCH_BYTES_MAX) as u64;
 /// Read size for the tail check.
 const TAIL_CHUNK_BYTES: u64 = 256 << 10;
 
-/// A batch that the scan accepted.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AcceptedBatch {
-    pub(super) number: u64,
-    pub(super) segment: u64,
-    pub(super) chain: u32,
-}
-
 /// An entry and the number of the batch in which it ends.
 pub(super) type EntryWithBatch = (Entry, u64);
 
@@ -38,7 +30,7 @@ pub(super) struct Scanner {
     pub(super) metadata: LogMetadata,
     pub(super) entries: BTreeMap<ShardId, Vec<EntryWithBatch>>,
     /// The accepted batches that may become the recovery point, and the number of all accepted ones.
-    pub(super) accepted: Vec<AcceptedBatch>,
+    pub(super) accepted: Vec<RecoveryPoint>,
     pub(super) batches: u64,
     /// The highest batch number that an accepted batch header marks as synced.
     pub(super) synced: u64,
@@ -54,7 +46,7 @@ pub(super) struct Scanner {
 impl Scanner {
     /// Returns the number of the last accepted batch, or 0 if there is none.
     pub(super) fn last_batch(&self) -> u64 {
-        self.accepted.last().map_or(0, |accepted| accepted.number)
+        self.accepted.last().map_or(0, |accepted| accepted.batch)
     }
 
     /// Frees the flushed entries that end in a synced batch up to `batch`. Recovery may have to rewrite later ones.
@@ -64,7 +56,7 @@ impl Scanner {
             let index = flushed(shard);
             entries.drain(..entries.partition_point(|(entry, end_batch)| entry.index <= index && *end_batch <= batch));
         }
-        self.accepted.drain(..self.accepted.partition_point(|it| it.number <= batch).saturating_sub(1));
+        self.accepted.drain(..self.accepted.partition_point(|it| it.batch <= batch).saturating_sub(1));
     }
 
     /// Scans one segment up to the batch `until`, or up to the first batch that does not continue the WAL.
@@ -87,11 +79,7 @@ impl Scanner {
             self.apply_batch(&batch, offset, reader, on_record)?;
             offset += batch.bytes;
         }
-        let reached = self.accepted.last().map(|accepted| RecoveryPoint {
-            batch: accepted.number,
-            segment: accepted.segment,
-            chain: accepted.chain,
-        });
+        let reached = self.accepted.last().copied();
         if let Some(point) = until.filter(|point| Some(*point) != reached) {
             let expected = format!("batch {}, which is known to be synced", point.batch);
             let got = format!("the end of the WAL after {reached:?}");
@@ -110,8 +98,8 @@ impl Scanner {
     ) -> Result<bool, StorageError> {
         let Some(last) = self.accepted.last() else { return Ok(true) };
         // Batch numbers jump after a recovery point. The scan of the previous segment has already reached that point.
-        let next = if offset == 0 && header.recovery_point.is_some() { batch.number } else { last.number + 1 };
-        if batch.number != next || batch.number <= last.number {
+        let next = if offset == 0 && header.recovery_point.is_some() { batch.number } else { last.batch + 1 };
+        if batch.number != next || batch.number <= last.batch {
             return Ok(false);
         }
         if batch.prev_chain == last.chain {
@@ -151,7 +139,7 @@ impl Scanner {
         }
         self.batches += 1;
         self.expects_end_marker = batch.has_end_marker;
-        self.accepted.push(AcceptedBatch { number: batch.number, segment: reader.sequence, chain: batch.chain });
+        self.accepted.push(RecoveryPoint { batch: batch.number, segment: reader.sequence, chain: batch.chain });
         Ok(())
     }
 

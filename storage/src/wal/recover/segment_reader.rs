@@ -1,10 +1,11 @@
 //! Buffered sequential reader of segment files, used by recovery.
 
 use crate::disk::{Disk, DiskBuf, OpenMode};
-use crate::error::{DiskError, StorageError};
+use crate::error::{DiskError, StorageError, corruption};
 use crate::wal::segment;
 use crate::wal::segment::batch::{self, Batch, Decoded, PAGE_BYTES, VERSION};
 use crate::wal::segment::sector::Seed;
+use std::fmt::Display;
 
 /// Size of the first read. Reads grow with the offset, so reading only a segment header stays cheap.
 const READ_BYTES_MIN: u64 = 64 << 10;
@@ -19,7 +20,7 @@ pub(super) struct SegmentDir<'a, D: Disk> {
 
 impl<D: Disk> SegmentDir<'_, D> {
     pub(super) async fn open(&self, sequence: u64) -> Result<SegmentReader<D>, DiskError> {
-        let path = format!("{}/{}", self.dir, segment::file_name(sequence));
+        let path = segment::path(self.dir, sequence);
         let file = self.disk.open(&path, OpenMode::Read).await?;
         let size = self.disk.size(&file).await?;
         let disk = self.disk.clone();
@@ -91,7 +92,7 @@ impl<D: Disk> SegmentReader<D> {
         }
     }
 
-    pub(super) fn corruption(&self, offset: u64, expected: impl Into<String>, got: impl Into<String>) -> StorageError {
-        StorageError::Corruption { path: self.path.clone(), offset, expected: expected.into(), got: got.into() }
+    pub(super) fn corruption(&self, offset: u64, expected: impl Display, got: impl Display) -> StorageError {
+        corruption(&self.path, offset, expected, got)
     }
 }

@@ -246,18 +246,14 @@ pub(crate) enum Decoded {
     },
 }
 
-/// A batch header from a valid sector, consistent with its position, and the batch's size on disk.
-struct ValidHeader {
-    header: BatchHeader,
-    bytes: usize,
-}
-
+/// Returns the batch header in `sector`, if the sector is valid and the header is consistent with its position.
+/// The error is the version of a header that this build cannot read.
 fn decode_header(
     sector: &[u8; SECTOR_BYTES],
     index: u32,
     segment: u64,
     seed: Seed,
-) -> Result<Option<ValidHeader>, u16> {
+) -> Result<Option<BatchHeader>, u16> {
     let SectorState::Valid { number, starts_batch: true } = sector::classify(sector, index, seed) else {
         return Ok(None);
     };
@@ -273,7 +269,7 @@ fn decode_header(
     let valid_size = sectors.is_multiple_of(SECTORS_PER_PAGE) && (PAGE_BYTES..=BATCH_BYTES_MAX).contains(&bytes);
     let records_fit = HEADER_BYTES + header.record_bytes.get() as usize <= sectors.saturating_mul(PAYLOAD_BYTES);
     let consistent = header.segment.get() == segment && header.synced.get() < number;
-    Ok((valid_size && records_fit && consistent).then_some(ValidHeader { header, bytes }))
+    Ok((valid_size && records_fit && consistent).then_some(header))
 }
 
 /// Decodes the batch at the start of `data`, which was read from `offset` of `segment`.
@@ -281,13 +277,13 @@ pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Deco
     let (sectors, _) = data.as_chunks::<SECTOR_BYTES>();
     let first = (offset / SECTOR_BYTES as u64) as u32;
     let Some(sector) = sectors.first() else { return Decoded::Absent };
-    let ValidHeader { header, bytes } = match decode_header(sector, first, segment, seed) {
-        Ok(Some(valid)) => valid,
+    let header = match decode_header(sector, first, segment, seed) {
+        Ok(Some(header)) => header,
         Ok(None) => return Decoded::Absent,
         Err(version) => return Decoded::UnsupportedVersion(version),
     };
     let number = header.number.get();
-    let Some(sectors) = sectors.get(..bytes / SECTOR_BYTES) else { return Decoded::NeedMore };
+    let Some(sectors) = sectors.get(..header.sectors.get() as usize) else { return Decoded::NeedMore };
     let in_batch = |(at, sector)| {
         sector::classify(sector, first + at as u32, seed) == SectorState::Valid { number, starts_batch: at == 0 }
     };
@@ -309,7 +305,7 @@ pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Deco
         has_end_marker: header.has_end_marker != 0,
         prev_chain: header.prev_chain.get(),
         chain: expected,
-        bytes: bytes as u64,
+        bytes: size_of_val(sectors) as u64,
         records: Bytes::from(payload).slice(HEADER_BYTES..),
         count: header.records.get(),
     })

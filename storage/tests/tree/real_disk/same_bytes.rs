@@ -4,6 +4,7 @@ use super::block_on;
 use crate::harness::{DIR, flush_point, options, session_records};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
@@ -132,7 +133,7 @@ fn files_are_identical_on_the_posix_and_uring_disks() {
         return;
     };
     let dir = tempfile::tempdir().expect("cannot create a temporary directory");
-    let disk = UringDisk::open(dir.path(), uring.clone()).expect("open failed");
+    let disk = UringDisk::with_root(Root::open(dir.path()).expect("open failed"), uring.clone());
     if !disk.direct() {
         return skip("the io_uring disk needs O_DIRECT");
     }

@@ -127,29 +127,24 @@ impl<T> Future for Op<T> {
 
 impl<T> Op<T> {
     /// Makes dropping the future cancel the operation. Use this for operations that may wait forever.
-    pub fn cancel_on_drop(self, uring: &Uring) -> CancelOnDrop<T> {
-        CancelOnDrop { op: self, uring: uring.clone() }
+    pub fn cancel_on_drop(self, uring: &Uring) -> impl Future<Output = OpResult<T>> + use<T> {
+        let guard = CancelOnDrop { id: self.id, uring: uring.clone() };
+        async move {
+            let _guard = guard;
+            self.await
+        }
     }
 }
 
-/// An [`Op`] that is canceled when dropped. See [`Op::cancel_on_drop`].
-#[must_use = "dropping this future cancels the operation"]
-pub struct CancelOnDrop<T> {
-    op: Op<T>,
+/// Cancels an operation when it is dropped. See [`Op::cancel_on_drop`].
+struct CancelOnDrop {
+    id: OpId,
     uring: Uring,
 }
 
-impl<T> Future for CancelOnDrop<T> {
-    type Output = OpResult<T>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<OpResult<T>> {
-        Pin::new(&mut self.op).poll(cx)
-    }
-}
-
-impl<T> Drop for CancelOnDrop<T> {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         // This does nothing if the operation has already completed.
-        self.uring.cancel(self.op.id);
+        self.uring.cancel(self.id);
     }
 }

@@ -2,6 +2,7 @@ use super::*;
 use ringkv_testbed::or_skip;
 use std::fs::File;
 use std::io::Write;
+use std::os::fd::AsRawFd;
 use std::os::fd::{FromRawFd, OwnedFd};
 
 fn small_uring() -> Option<Uring> {
