@@ -2,8 +2,8 @@
 
 use crate::error::Error;
 use crate::journal::{BATCH_BYTES_MAX, Op, batch_bytes};
-use crate::tree::{check_key, check_value, expiry_ms};
-use crate::{Db, Durability, Tree};
+use crate::tree::{check_size, check_write, expiry_ms};
+use crate::{Db, Tree};
 use ringkv_storage::key::NEVER_MS;
 use ringkv_wire::ids::KeyspaceId;
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Batch {
 
     fn add(&mut self, tree: &Tree, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
         assert!(tree.belongs_to(&self.db), "a batch can only write to trees of its own database");
-        let error = check_key(key).and_then(|()| check_value(value.unwrap_or(&[]))).err();
+        let error = check_write(key, value).err();
         self.first_error = self.first_error.take().or(error);
         let from = self.bytes.len();
         self.bytes.extend_from_slice(key);
@@ -80,16 +80,8 @@ impl Batch {
         self.entries.push(BatchOp { keyspace: tree.keyspace(), offsets, is_delete: value.is_none(), expiry_ms });
     }
 
-    pub(crate) fn write_to(self, db: &Db, durability: Durability) -> Result<(), Error> {
-        let ops = self.ops(db)?;
-        if ops.is_empty() {
-            return if durability == Durability::Synced { db.sync() } else { Ok(()) };
-        }
-        db.core().write(&ops, durability, None).map(drop)
-    }
-
     /// Checks the size limits and returns the writes as journal operations.
-    fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
+    pub(crate) fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
         assert!(std::sync::Arc::ptr_eq(&self.db.0, &db.0), "a batch can only be written to its own database");
         if let Some(error) = &self.first_error {
             return Err(error.clone());
@@ -100,15 +92,7 @@ impl Batch {
             Op { keyspace: entry.keyspace, key: &self.bytes[from..middle], value, expiry_ms: entry.expiry_ms }
         };
         let ops: Vec<Op<'_>> = self.entries.iter().map(op).collect();
-        let bytes = batch_bytes(&ops);
-        if bytes > BATCH_BYTES_MAX {
-            return Err(Error::InvalidSize {
-                what: "batch",
-                bytes: bytes as usize,
-                min: 0,
-                max: BATCH_BYTES_MAX as usize,
-            });
-        }
+        check_size("batch", batch_bytes(&ops) as usize, 0, BATCH_BYTES_MAX as usize)?;
         Ok(ops)
     }
 }

@@ -178,11 +178,12 @@ use journal::{Op, SyncPages};
 pub(crate) use options::DbOptions;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::internals::{ConcurrentMemtable, MemtableMemory, MemtableWriter};
+use ringkv_storage::util::lock;
 use sharded_cache::ShardedCache;
 use state::{Core, MemtablePool, Writer};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use super_version::{ReaderTables, SuperVersion};
 
@@ -247,7 +248,7 @@ impl Db {
         let started = background::start(root.clone(), options.clone())?;
         let mut replay = Replay::new(&options);
         let mut apply = |seq, op: Op<'_>| replay.apply(seq, &op);
-        let flushed = started.opened.flushed_seq;
+        let flushed = started.opened.tables.flushed_index();
         let (journal_writer, journal, last) =
             match journal::open(&root, flushed, options.journal_options(), &mut apply, sync_pages) {
                 Ok(journal) => journal,
@@ -259,7 +260,7 @@ impl Db {
             };
         journal.watch_lock_file(lock.file());
         let StartedThread { opened, job_sender, core_sender, thread } = started;
-        let next_seq = last.max(opened.flushed_seq) + 1;
+        let next_seq = last.max(flushed) + 1;
         let view = replay.super_version(opened.tables);
         let Replay { frozen, writer: memtable_writer, .. } = replay;
         let core = Arc::new(Core {
@@ -318,7 +319,11 @@ impl Db {
     /// # Panics
     /// If the batch belongs to another database.
     pub fn write(&self, batch: Batch, durability: Durability) -> Result<(), Error> {
-        batch.write_to(self, durability)
+        let ops = batch.ops(self)?;
+        if ops.is_empty() {
+            return if durability == Durability::Synced { self.sync() } else { Ok(()) };
+        }
+        self.core().write(&ops, durability, None).map(drop)
     }
 
     /// Makes all earlier writes durable.
@@ -471,12 +476,6 @@ impl Replay<'_> {
         self.writer.write(seq, lookup_key.tree_key(), lookup_key.hash, op.value, op.expiry_ms);
         Ok(())
     }
-}
-
-/// Locks `mutex`, and ignores poisoning. A panic under these locks cannot leave the state inconsistent.
-#[inline]
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the examples in the README as doctests.

@@ -96,13 +96,6 @@ pub(crate) struct Precondition {
     pub expiry_ms: u64,
 }
 
-impl Precondition {
-    /// Records that a read at `version` returned `found`.
-    pub fn new(version: u64, found: Option<&Value>) -> Precondition {
-        Precondition { version, expiry_ms: found.map_or(NEVER_MS, |found| found.expiry_ms) }
-    }
-}
-
 /// Bounded pool of memtable memory. A writer blocks while the pool is exhausted.
 pub(crate) struct MemtablePool {
     pool: Mutex<PoolState>,
@@ -349,7 +342,7 @@ impl Core {
         writer.memtable_writer = memtable_writer;
         let last_seq = writer.next_seq - 1;
         let before = self.super_version.rcu(|view| {
-            let frozen = std::iter::once(&view.active).chain(&view.frozen).cloned().collect();
+            let frozen = view.memtables().cloned().collect();
             SuperVersion { active: memtable.clone(), frozen, ..(**view).clone() }
         });
         self.job_sender.send(Job::Flush { memtable: before.active.clone(), last_seq });
@@ -392,7 +385,7 @@ impl Core {
         // memtable that is still listed next to its own tables gives the same results as they do.
         let version = self.visible_seq.load(Ordering::Acquire);
         let view = self.super_version.load_full();
-        let version = version.max(view.flushed_seq());
+        let version = version.max(view.tables.flushed_index());
         (view, version)
     }
 }

@@ -53,24 +53,8 @@ impl SuperVersion {
         }
     }
 
-    fn memtables(&self) -> impl Iterator<Item = &Arc<ConcurrentMemtable>> {
+    pub fn memtables(&self) -> impl Iterator<Item = &Arc<ConcurrentMemtable>> {
         std::iter::once(&self.active).chain(&self.frozen)
-    }
-
-    /// Prefetches the active memtable's hash index slot for the key hash `hash` into the CPU cache.
-    ///
-    /// A batched lookup calls this for all its keys, and then [`SuperVersion::prefetch_record`] for all of them, so
-    /// that their cache misses overlap.
-    #[inline]
-    pub fn prefetch_slot(&self, hash: u64) {
-        self.active.prefetch_slot(hash);
-    }
-
-    /// Prefetches the active memtable's record for the key hash `hash` into the CPU cache. This reads the index slot,
-    /// so call [`SuperVersion::prefetch_slot`] first.
-    #[inline]
-    pub fn prefetch_record(&self, hash: u64) {
-        self.active.prefetch_record(hash);
     }
 
     /// Returns the newest value of `key` at or before `version`, even if it has expired.
@@ -111,7 +95,7 @@ impl SuperVersion {
     ///
     /// Only memtables are checked, so the result is conservatively false if a later write has already been flushed.
     pub fn is_unchanged(&self, ops: &[Op<'_>], since: u64) -> bool {
-        self.flushed_seq() <= since
+        self.tables.flushed_index() <= since
             && ops
                 .iter()
                 .all(|op| self.newest_version(LookupKey::new(op.keyspace, op.key)).is_none_or(|newest| newest <= since))
@@ -120,11 +104,6 @@ impl SuperVersion {
     /// Returns the sequence number of the newest write to `key` in any memtable.
     fn newest_version(&self, key: LookupKey<'_>) -> Option<u64> {
         self.memtables().find_map(|memtable| memtable.newest_version(key.tree_key(), key.hash))
-    }
-
-    /// Returns the sequence number up to which all writes are in tables.
-    pub fn flushed_seq(&self) -> u64 {
-        self.tables.flush_point.as_ref().map_or(0, |at| at.index)
     }
 
     /// Returns an iterator over `key_range` as of `version`. Fails if a table in the range could not be opened.

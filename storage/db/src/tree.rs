@@ -67,14 +67,15 @@ impl Tree {
         let (view, version) = core.read_view();
         let mut values = Vec::with_capacity(keys.len());
         let mut misses = Vec::new();
+        // All index slots are prefetched first, and then the records that they name, so that the cache misses overlap.
         for keys in keys.chunks(PREFETCH_BATCH) {
             let mut lookup_key = [LookupKey::default(); PREFETCH_BATCH];
             for (key, lookup_key) in keys.iter().zip(&mut lookup_key) {
                 *lookup_key = LookupKey::new(self.id, key.as_ref());
-                view.prefetch_slot(lookup_key.hash);
+                view.active.prefetch_slot(lookup_key.hash);
             }
             let lookup_key = &lookup_key[..keys.len()];
-            lookup_key.iter().for_each(|key| view.prefetch_record(key.hash));
+            lookup_key.iter().for_each(|key| view.active.prefetch_record(key.hash));
             for key in lookup_key {
                 let found = match view.get_cached(&core.cache, *key, version)? {
                     CachedLookup::Resolved(found) => found,
@@ -137,8 +138,7 @@ impl Tree {
 
     /// Checks the key and value sizes and returns the journal operation.
     fn op<'o>(&self, key: &'o [u8], value: Option<&'o [u8]>, expiry_ms: u64) -> Result<Op<'o>, Error> {
-        check_key(key)?;
-        check_value(value.unwrap_or(&[]))?;
+        check_write(key, value)?;
         Ok(Op { keyspace: self.id, key, value, expiry_ms })
     }
 
@@ -181,7 +181,9 @@ impl Tree {
         let mut sum = 0;
         self.update(key, |found| {
             sum = counter_sum(found, delta)?;
-            Ok(Some(NewValue::counter(sum, found)))
+            // The counter keeps its expiry time.
+            let expiry_ms = found.map_or(NEVER_MS, |found| found.expiry_ms);
+            Ok(Some(NewValue { value: Some(Bytes::copy_from_slice(&sum.to_le_bytes())), expiry_ms }))
         })?;
         Ok(sum)
     }
@@ -202,7 +204,8 @@ impl Tree {
             let found = core.unexpired(view.get(&core.cache, LookupKey::new(self.id, key), version)?);
             let Some(new) = change(found.as_ref())? else { return Ok(false) };
             let op = self.op(key, new.value.as_deref(), new.expiry_ms)?;
-            if core.write(&[op], Durability::Buffered, Some(Precondition::new(version, found.as_ref())))? {
+            let precondition = Precondition { version, expiry_ms: found.map_or(NEVER_MS, |found| found.expiry_ms) };
+            if core.write(&[op], Durability::Buffered, Some(precondition))? {
                 return Ok(true);
             }
         }
@@ -227,14 +230,6 @@ pub(crate) struct NewValue {
     /// `None` deletes the key.
     pub value: Option<Bytes>,
     pub expiry_ms: u64,
-}
-
-impl NewValue {
-    /// Returns a counter value that keeps the expiry time of `found`.
-    pub fn counter(sum: i64, found: Option<&Value>) -> NewValue {
-        let expiry_ms = found.map_or(NEVER_MS, |value| value.expiry_ms);
-        NewValue { value: Some(Bytes::copy_from_slice(&sum.to_le_bytes())), expiry_ms }
-    }
 }
 
 /// Returns the [`Tree::update`] callback of a compare-and-set.
@@ -267,14 +262,16 @@ pub(crate) fn expiry_ms(ttl: Duration) -> u64 {
     unix_time_ms().saturating_add(ttl_ms).min(NEVER_MS - 1)
 }
 
-pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
+fn check_key(key: &[u8]) -> Result<(), Error> {
     check_size("key", key.len(), 1, KEY_BYTES_MAX)
 }
 
-pub(crate) fn check_value(value: &[u8]) -> Result<(), Error> {
-    check_size("value", value.len(), 0, VALUE_BYTES_MAX)
+/// Checks the sizes of a write. A deletion has no `value`.
+pub(crate) fn check_write(key: &[u8], value: Option<&[u8]>) -> Result<(), Error> {
+    check_key(key)?;
+    check_size("value", value.map_or(0, <[u8]>::len), 0, VALUE_BYTES_MAX)
 }
 
-fn check_size(what: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), Error> {
+pub(crate) fn check_size(what: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), Error> {
     if (min..=max).contains(&bytes) { Ok(()) } else { Err(Error::InvalidSize { what, bytes, min, max }) }
 }

@@ -58,7 +58,7 @@ async fn write_contents<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) ->
     let ids = move |n: u64| (u128::from(seed) << 64 | u128::from(n)).to_le_bytes();
     let manifest = Manifest::open(disk.clone(), "", false, ids).await?;
     manifest.edit().await.apply(tree.levels().shard(), version.to_record()).await?;
-    let last = version.flush_point.as_ref().map_or(0, |at| at.index);
+    let last = version.flushed_index();
     journal::create(&Root::open(partial)?, last, core.options.journal_options())?;
     Ok(disk.sync_dir("").await?)
 }

@@ -53,8 +53,6 @@ type JobFuture = Pin<Box<dyn Future<Output = Result<(), StorageError>>>>;
 /// The engine's state right after it was opened.
 pub(crate) struct OpenedEngine {
     pub tables: Arc<ReaderTables>,
-    /// All writes up to this sequence number are in tables.
-    pub flushed_seq: u64,
     /// Initial statistics.
     pub stats: EngineStats,
 }
@@ -169,7 +167,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             idle_since: Some(now),
             last_throttle_update: (now, 0),
         };
-        let result = OpenedEngine { tables: scheduler.reader_tables(), flushed_seq, stats: scheduler.engine.stats() };
+        let result = OpenedEngine { tables: scheduler.reader_tables(), stats: scheduler.engine.stats() };
         opened.send(Ok(result)).is_ok().then_some(scheduler)
     }
 
@@ -546,7 +544,7 @@ impl Drop for ExitGuard<'_> {
 
 /// Returns the size of the records in all memtables.
 fn memtable_bytes(view: &SuperVersion) -> usize {
-    std::iter::once(&view.active).chain(&view.frozen).map(|memtable| memtable.bytes()).sum()
+    view.memtables().map(|memtable| memtable.bytes()).sum()
 }
 
 /// Runs `work` to completion on this thread. No other job is polled meanwhile.

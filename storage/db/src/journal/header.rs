@@ -1,6 +1,6 @@
 //! Segment header encoding. The header occupies the segment's first sector (`storage/FORMAT.md` §6.1).
 
-use ringkv_storage::error::StorageError;
+use ringkv_storage::error::{StorageError, check_version, corruption};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -77,38 +77,33 @@ impl SegmentHeader {
     /// An invalid header is always corruption, never the result of a power loss. A header is synced before the file
     /// gets its name, and is later replaced by single-sector writes.
     pub fn decode(bytes: &[u8], path: &str, number: u64) -> Result<SegmentHeader, StorageError> {
-        let corruption = |offset, expected: String, got: String| {
-            Err(StorageError::Corruption { path: path.to_owned(), offset, expected, got })
-        };
         let Ok((raw, _)) = RawHeader::read_from_prefix(bytes) else {
-            return corruption(0, "a segment header".to_owned(), format!("{} bytes", bytes.len()));
+            return Err(corruption(path, 0, "a segment header", format!("{} bytes", bytes.len())));
         };
         if raw.magic != MAGIC {
-            return corruption(0, format!("magic {MAGIC:?}"), format!("{:?}", raw.magic));
+            return Err(corruption(path, 0, format!("magic {MAGIC:?}"), format!("{:?}", raw.magic)));
         }
         if raw.crc.get() != raw.checksum() {
-            return corruption(60, format!("crc {:08x}", raw.checksum()), format!("{:08x}", raw.crc.get()));
+            return Err(corruption(path, 60, format!("crc {:08x}", raw.checksum()), format!("{:08x}", raw.crc.get())));
         }
-        if raw.version.get() > VERSION {
-            let got = u32::from(raw.version.get());
-            return Err(StorageError::UnsupportedVersion { path: path.to_owned(), got, known: u32::from(VERSION) });
-        }
+        check_version(path, raw.version.get(), 0..=VERSION)?;
         let activation = Activation { first_seq: raw.first_seq.get(), synced: raw.synced.get() };
         let activation = match raw.state.get() {
             PREPARED => None,
             ACTIVE if activation.synced < activation.first_seq => Some(activation),
             state => {
-                return corruption(
+                return Err(corruption(
+                    path,
                     6,
-                    "a valid state that is consistent with the sequence numbers".to_owned(),
+                    "a valid state that is consistent with the sequence numbers",
                     format!("state {state}, {activation:?}"),
-                );
+                ));
             }
         };
         let header = SegmentHeader { number: raw.number.get(), salt: raw.salt.get(), activation };
         // A prepared header may not match the file name, because recycling writes it before the rename.
         if activation.is_some() && header.number != number {
-            return corruption(8, format!("segment number {number}"), header.number.to_string());
+            return Err(corruption(path, 8, format!("segment number {number}"), header.number));
         }
         Ok(header)
     }

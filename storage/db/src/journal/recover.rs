@@ -55,7 +55,7 @@ pub(crate) fn open(
     let scanned = scan(&root, &listing, flushed_seq, apply)?;
     let last_seq = scanned.last_seq.max(flushed_seq);
     let segments = finalize(&root, &listing, &scanned)?;
-    start_journal(root, options, sync_pages, last_seq, listing.next_number, segments)
+    start_journal(JournalState::new(root, options, sync_pages, last_seq, listing.next_number, segments))
 }
 
 /// Creates an empty, durable journal under `root`, for a new database whose tables hold records up to `last_seq`.
@@ -64,8 +64,9 @@ pub(crate) fn create(root: &Root, last_seq: u64, options: JournalOptions) -> Res
     root.create_dir(DIR)?;
     // The minimum size is enough: this segment is never written, because every open starts a new one.
     let options = JournalOptions { segment_bytes: SEGMENT_BYTES_MIN, ..options };
-    let (_, state, _) =
-        start_journal(root.clone(), options, Box::new(Segment::sync_pages), last_seq, 1, Segments::default())?;
+    let state =
+        JournalState::new(root.clone(), options, Box::new(Segment::sync_pages), last_seq, 1, Segments::default());
+    let (_, state, _) = start_journal(state)?;
     if state.bytes() == 0 {
         return Err(StorageError::DiskFull);
     }
@@ -74,15 +75,9 @@ pub(crate) fn create(root: &Root, last_seq: u64, options: JournalOptions) -> Res
 }
 
 /// Activates and syncs a new segment after the recovered ones. Its header records where they end.
-fn start_journal(
-    root: Root,
-    options: JournalOptions,
-    sync_pages: SyncPages,
-    last_seq: u64,
-    next_number: u64,
-    segments: Segments,
-) -> Result<(JournalWriter, Arc<JournalState>, u64), StorageError> {
-    let state = Arc::new(JournalState::new(root, options, sync_pages, last_seq, next_number, segments));
+fn start_journal(state: JournalState) -> Result<(JournalWriter, Arc<JournalState>, u64), StorageError> {
+    let state = Arc::new(state);
+    let last_seq = state.synced_seq();
     let segment = match state.take_segment(SEGMENT_BYTES_MIN as usize, true) {
         // Open even on a full disk, so that data can be read. The first append that finds space starts the segment.
         Err(StorageError::DiskFull) => {

@@ -94,6 +94,12 @@ impl Segments {
     fn next_bytes(&self, standard_bytes: u64) -> u64 {
         self.taken_bytes.saturating_mul(2).max(FIRST_SEGMENT_BYTES).min(standard_bytes)
     }
+
+    /// Takes the prepared segments and the spares.
+    fn take_unused(&mut self) -> impl Iterator<Item = Arc<Segment>> + use<> {
+        let spares = std::mem::take(&mut self.spares).into_iter().map(Arc::new);
+        std::mem::take(&mut self.prepared).into_iter().chain(spares)
+    }
 }
 
 /// All journal state except the writer's.
@@ -354,7 +360,7 @@ impl JournalState {
     /// slower. Prewriting avoids that, at the cost of a page fault on the next store to each page. Prepared segments
     /// are not prewritten, because many are never used, or not before a recycled one is available.
     fn prewrite_blocks(&self) -> Result<(), StorageError> {
-        let live = lock(&self.segments).live.back().and_then(|live| live.open.clone());
+        let live = lock(&self.segments).last().cloned();
         let Some(live) = live.filter(|live| is_synced_often(live)) else { return Ok(()) };
         if live.blocks_written.swap(true, Ordering::Relaxed) {
             return Ok(());
@@ -516,14 +522,13 @@ impl JournalState {
     ///
     /// Errors are ignored, because the next open removes empty segments too.
     pub fn discard_unused(&self) {
-        let unused: Vec<Arc<Segment>> = {
+        let unused = {
             let _creating = lock(&self.next_number);
             let mut segments = lock(&self.segments);
             segments.taken_bytes = 0;
-            let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
-            std::mem::take(&mut segments.prepared).into_iter().chain(spares).collect()
+            segments.take_unused()
         };
-        unused.into_iter().for_each(|segment| drop(self.root.remove(&segment.path)));
+        unused.for_each(|segment| drop(self.root.remove(&segment.path)));
     }
 
     /// Returns whether the journal is much larger than a new one.
@@ -549,8 +554,7 @@ impl JournalState {
     pub fn remove_unused(&self) {
         let mut segments = lock(&self.segments);
         segments.is_paused = true;
-        let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
-        let unused = std::mem::take(&mut segments.prepared).into_iter().chain(spares);
+        let unused = segments.take_unused();
         drop(segments);
         unused.for_each(|segment| drop(self.remove_released(segment.path.clone())));
     }

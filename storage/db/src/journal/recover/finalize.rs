@@ -2,7 +2,7 @@
 //!
 //! This step can be interrupted at any point. The next recovery finds the same records.
 
-use super::scan::MappedSegment;
+use super::scan::map_segment;
 use super::{LiveSegment, Position, ScanResult, SegmentListing, Segments};
 use crate::journal::frame::FrameHeader;
 use crate::journal::header::HEADER_BYTES;
@@ -51,12 +51,12 @@ fn make_durable(root: &Root, segment: &ActiveSegment, end: usize, synced: Positi
     let file = root.open_file(&segment.path, OpenMode::Write)?;
     let bytes = end.next_multiple_of(4096) as u64;
     if segment.end_seq.is_none_or(|bound| bound - 1 > synced.0) {
-        let mapped = MappedSegment::load(root, &segment.path)?;
-        let mut at = first_unsynced_offset(mapped.bytes(), segment, end, synced);
+        let mapped = map_segment(root, &segment.path)?;
+        let mut at = first_unsynced_offset(&mapped, segment, end, synced);
         while at < end {
             let step = REWRITE_CHUNK_BYTES.min(end - at);
             // Copy first, or the kernel would read from the same page that it is writing.
-            let copy = mapped.bytes()[at..at + step].to_vec();
+            let copy = mapped[at..at + step].to_vec();
             file.write_at(at as u64, &copy)?;
             at += step;
         }

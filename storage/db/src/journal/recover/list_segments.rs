@@ -4,7 +4,7 @@ use crate::journal::header::{Activation, HEADER_BYTES, SegmentHeader};
 use crate::journal::segment::{DIR, parse_file_name, path, temp_path};
 use ringkv_storage::disk::OpenMode;
 use ringkv_storage::disk::files::Root;
-use ringkv_storage::error::StorageError;
+use ringkv_storage::error::{StorageError, corruption};
 
 /// An activated segment that may hold unflushed records.
 pub(super) struct ActiveSegment {
@@ -41,7 +41,7 @@ pub(super) fn list_segments(root: &Root, flushed_seq: u64) -> Result<SegmentList
     numbers.sort_unstable();
     let newest = numbers.last().map_or(0, |(number, _)| *number);
     let Some(next_number) = newest.checked_add(1).filter(|next| *next < u64::MAX / 2) else {
-        return Err(corruption(&path(newest), 0, "a segment number below 2^63 - 2".to_owned(), newest.to_string()));
+        return Err(corruption(&path(newest), 0, "a segment number below 2^63 - 2", newest));
     };
     let mut files = Vec::new();
     let mut unfinished = Vec::new();
@@ -83,7 +83,7 @@ fn chain_segments(
         if end_seq.is_some_and(|end_seq| activation.first_seq > end_seq) {
             let expected =
                 format!("a first record of at most {}, where the next segment starts", end_seq.unwrap_or_default());
-            return Err(corruption(&found.path, 24, expected, activation.first_seq.to_string()));
+            return Err(corruption(&found.path, 24, expected, activation.first_seq));
         }
         // A segment is not needed if it is empty, or if all records before the next segment are flushed.
         let needed = end_seq.is_none_or(|end_seq| activation.first_seq < end_seq && end_seq - 1 > flushed_seq);
@@ -112,7 +112,7 @@ fn check_start(segments: &[ActiveSegment], obsolete: &[SegmentFile], flushed_seq
     match segments.first() {
         Some(first) if first.activation.first_seq - 1 > flushed_seq => {
             let expected = format!("a first record of at most {}, the first unflushed one", flushed_seq + 1);
-            Err(corruption(&first.path, 24, expected, first.activation.first_seq.to_string()))
+            Err(corruption(&first.path, 24, expected, first.activation.first_seq))
         }
         None if flushed_seq > 0 => {
             let expected = format!("an active segment, because records up to {flushed_seq} were flushed");
@@ -120,8 +120,4 @@ fn check_start(segments: &[ActiveSegment], obsolete: &[SegmentFile], flushed_seq
         }
         _ => Ok(()),
     }
-}
-
-pub(super) fn corruption(path: &str, offset: usize, expected: String, got: String) -> StorageError {
-    StorageError::Corruption { path: path.to_owned(), offset: offset as u64, expected, got }
 }

@@ -4,14 +4,14 @@
 
 #![expect(unsafe_code, reason = "recovery maps the segment files")]
 
-use super::list_segments::{ActiveSegment, SegmentListing, corruption};
+use super::list_segments::{ActiveSegment, SegmentListing};
 use super::{Position, ReplayFn};
 use crate::journal::frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, decode_op};
 use crate::journal::header::HEADER_BYTES;
 use memmap2::{Advice, Mmap, MmapOptions};
 use ringkv_storage::disk::OpenMode;
 use ringkv_storage::disk::files::{OpenFile, Root};
-use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::error::{DiskError, StorageError, corruption};
 use std::io;
 
 /// The extent of the valid journal.
@@ -24,33 +24,22 @@ pub(super) struct ScanResult {
     pub synced: Position,
 }
 
-/// A read-only mapping of a segment file.
-pub(super) struct MappedSegment {
-    map: Mmap,
-}
-
-impl MappedSegment {
-    /// Maps `path` and reads all its pages, so that a device error is returned here instead of raising SIGBUS later.
-    pub fn load(root: &Root, path: &str) -> Result<MappedSegment, DiskError> {
-        let file = root.open_file(path, OpenMode::Read)?;
-        // SAFETY: only this recovery, which holds the database lock, writes or truncates journal files. It truncates a
-        // file only after the accepted frames, when those bytes are no longer accessed. All pages are populated below,
-        // where a device error is returned. If an outside process truncates the file, this process dies of SIGBUS, and
-        // the next open recovers.
-        let map = unsafe { MmapOptions::new().map(&file.file) }.map_err(|e| file.error("map", e))?;
-        match map.advise(Advice::PopulateRead) {
-            // Linux before 5.14 does not support this advice.
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
-            // `madvise` reports only that some page is unreadable, so read the file to find the cause and offset.
-            Err(e) => return Err(find_read_error(&file)?.unwrap_or_else(|| file.error("read", e))),
-            Ok(()) => {}
-        }
-        Ok(MappedSegment { map })
+/// Maps `path` and reads all its pages, so that a device error is returned here instead of raising SIGBUS later.
+pub(super) fn map_segment(root: &Root, path: &str) -> Result<Mmap, DiskError> {
+    let file = root.open_file(path, OpenMode::Read)?;
+    // SAFETY: only this recovery, which holds the database lock, writes or truncates journal files. It truncates a
+    // file only after the accepted frames, when those bytes are no longer accessed. All pages are populated below,
+    // where a device error is returned. If an outside process truncates the file, this process dies of SIGBUS, and
+    // the next open recovers.
+    let map = unsafe { MmapOptions::new().map(&file.file) }.map_err(|e| file.error("map", e))?;
+    match map.advise(Advice::PopulateRead) {
+        // Linux before 5.14 does not support this advice.
+        Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
+        // `madvise` reports only that some page is unreadable, so read the file to find the cause and offset.
+        Err(e) => return Err(find_read_error(&file)?.unwrap_or_else(|| file.error("read", e))),
+        Ok(()) => {}
     }
-
-    pub fn bytes(&self) -> &[u8] {
-        &self.map
-    }
+    Ok(map)
 }
 
 /// Accepts consecutive valid frames and passes the records after `flushed_seq` to `apply`.
@@ -68,8 +57,8 @@ pub(super) fn scan(
     let mut end_offsets = Vec::new();
     for (at, segment) in listing.segments.iter().enumerate() {
         scanner.synced = scanner.synced.max(segment.activation.synced);
-        let mapped = MappedSegment::load(root, &segment.path)?;
-        let end = scanner.scan_segment(segment, mapped.bytes())?;
+        let mapped = map_segment(root, &segment.path)?;
+        let end = scanner.scan_segment(segment, &mapped)?;
         end_offsets.push(end);
         if segment.end_seq != Some(scanner.next_seq) {
             let later_segments = listing.segments.get(at + 1..).unwrap_or_default();
@@ -122,19 +111,19 @@ impl Scanner<'_, '_> {
         if header.first_seq != self.next_seq {
             return Err(corruption(
                 path,
-                at,
+                at as u64,
                 format!("record {}", self.next_seq),
                 format!("record {}", header.first_seq),
             ));
         }
         if header.synced >= header.first_seq {
             let expected = format!("a sync watermark below record {}", header.first_seq);
-            return Err(corruption(path, at, expected, format!("watermark {}", header.synced)));
+            return Err(corruption(path, at as u64, expected, format!("watermark {}", header.synced)));
         }
         let limit = segment.end_seq.unwrap_or(u64::MAX / 2);
         let Some(next_seq) = header.next_seq().filter(|next| *next <= limit) else {
             let got = format!("{} records from {}", header.ops, header.first_seq);
-            return Err(corruption(path, at, format!("records before {limit}"), got));
+            return Err(corruption(path, at as u64, format!("records before {limit}"), got));
         };
         self.replay_ops(segment, at, header, body)?;
         self.next_seq = next_seq;
@@ -155,9 +144,9 @@ impl Scanner<'_, '_> {
                 let offset = at + FRAME_HEADER_BYTES + (body.len() - rest.len());
                 return Err(corruption(
                     &segment.path,
-                    offset,
+                    offset as u64,
                     format!("operation {op} of {}", header.ops),
-                    "invalid bytes".to_owned(),
+                    "invalid bytes",
                 ));
             };
             if seq > self.flushed_seq {
@@ -166,7 +155,7 @@ impl Scanner<'_, '_> {
         }
         if !rest.is_empty() {
             let got = format!("{} trailing bytes", rest.len());
-            return Err(corruption(&segment.path, at, format!("{} operations", header.ops), got));
+            return Err(corruption(&segment.path, at as u64, format!("{} operations", header.ops), got));
         }
         Ok(())
     }
@@ -179,13 +168,13 @@ fn check_torn_tail(
     root: &Root,
     scanner: &Scanner<'_, '_>,
     segment: &ActiveSegment,
-    mapped: &MappedSegment,
+    mapped: &[u8],
     end: usize,
     later_segments: &[ActiveSegment],
 ) -> Result<(), StorageError> {
-    let mut proof = max_synced_seq(mapped.bytes(), end, segment).map(|synced_seq| (synced_seq, &segment.path));
+    let mut proof = max_synced_seq(mapped, end, segment).map(|synced_seq| (synced_seq, &segment.path));
     for later in later_segments {
-        let frames = max_synced_seq(MappedSegment::load(root, &later.path)?.bytes(), HEADER_BYTES, later);
+        let frames = max_synced_seq(&map_segment(root, &later.path)?, HEADER_BYTES, later);
         let synced_seq = frames.unwrap_or_default().max(later.activation.synced);
         proof = proof.max(Some((synced_seq, &later.path)));
     }
@@ -193,7 +182,7 @@ fn check_torn_tail(
         Some((synced_seq, path)) if synced_seq >= scanner.next_seq => {
             let expected =
                 format!("record {} ({path} shows that records up to {synced_seq} were synced)", scanner.next_seq);
-            Err(corruption(&segment.path, end, expected, "no valid frame".to_owned()))
+            Err(corruption(&segment.path, end as u64, expected, "no valid frame"))
         }
         _ => Ok(()),
     }
