@@ -34,6 +34,7 @@ use ringkv_net::Dialer;
 use ringkv_process::machine::Machine;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_shard::config::StoreLimits;
+use ringkv_storage::disk::files::{disk_bytes, supports_direct_io};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -61,15 +62,9 @@ fn main_runtime() -> Result<Runtime, NodeError> {
     runtime.map_err(|source| NodeError::Start { what: "the main thread's runtime", source })
 }
 
-/// Returns the free and the total size of the file system of `dir`, if it tells them.
-fn disk_bytes(dir: &DataDir) -> Option<[u64; 2]> {
-    let disk = rustix::fs::statvfs(dir.path()).ok().filter(|disk| disk.f_blocks > 0)?;
-    Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
-}
-
 /// Checks that the disk and the limit of `open_files` descriptors allow `dir` to grow to `stores` stores.
 fn check_growth(dir: &DataDir, stores: u16, limits: &StoreLimits, open_files: u64) -> Result<(), NodeError> {
-    let disk = disk_bytes(dir);
+    let disk = disk_bytes(dir.path());
     let identity = dir.identity();
     let map = (stores > identity.stores).then(|| saved_map::load(dir.path(), identity)).flatten();
     let others = map.iter().flat_map(|map| &map.nodes).filter(|node| node.incarnation != identity.incarnation);
@@ -91,7 +86,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle(), is_embedded)?;
     let stores = config.stores.unwrap_or(dir.identity().stores);
     let limits = plan::limits(open_files, stores).within(store_limits.buffer_bytes);
-    let probes = Probes::run(ringkv_storage::disk::files::supports_direct_io(dir.path()));
+    let probes = Probes::run(supports_direct_io(dir.path()));
     let cores = plan::cores(&config, stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
@@ -220,7 +215,7 @@ fn open_within_budget(
     budget.store_limits(config.stores.unwrap_or(1), &config.store)?;
     let dir = DataDir::open(&config.data_dir, config.stores, new_stores)?;
     let stores = config.stores.unwrap_or(dir.identity().stores);
-    let fitting_bytes = disk_bytes(&dir).map(|[_, total_bytes]| plan::segment_bytes(total_bytes, stores));
+    let fitting_bytes = disk_bytes(dir.path()).map(|[_, total_bytes]| plan::segment_bytes(total_bytes, stores));
     let settings = StoreSettings { segment_bytes: config.store.segment_bytes.or(fitting_bytes), ..config.store };
     let limits = budget.store_limits(stores, &settings)?;
     tracing::info!(

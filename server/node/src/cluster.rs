@@ -104,7 +104,7 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
     if listed_key.zip(port.tls).is_some_and(|(listed, tls)| listed != tls.member().key()) {
         let what =
             format!("{KEY_FILE} does not hold this node's key; restore it, or empty the directory and join again");
-        return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
+        return Err(dir.corruption(what).into());
     }
     admission::clean_up(dir.path());
     Ok(SharedMap::new(membership, map, port.tls.map(|tls| tls.member().clone())))
@@ -179,11 +179,11 @@ async fn recover_map(
         None if config.tls.as_ref().is_some_and(|settings| settings.dir.is_none()) => {
             let what = "no copy of the cluster map, which has the node's keys, is readable; empty the directory, and \
                         join again with a new token";
-            return Err(DirError::Corruption { dir: dir.path().to_owned(), what: what.into() }.into());
+            return Err(dir.corruption(what).into());
         }
         None if config.seeds.is_empty() => {
-            let what = "no copy of the cluster map is readable; pass --seeds with the address of another member".into();
-            return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
+            let what = "no copy of the cluster map is readable; pass --seeds with the address of another member";
+            return Err(dir.corruption(what).into());
         }
         None => {
             // The seeds may be down for long, and a liveness probe must not restart the node for that.

@@ -230,11 +230,7 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
             .map(|a| parse::address("advertise-client", &a))
             .transpose()?,
         stores: flags.stores.or(file.stores),
-        cores: match (flags.cores, file.cores) {
-            (Some(flag), _) => Some(parse::cores(&flag)?),
-            (None, Some(entry)) => Some(entry.resolve()?),
-            (None, None) => None,
-        },
+        cores: flags.cores.or(file.cores.map(file::CoresEntry::into_text)).map(|c| parse::cores(&c)).transpose()?,
         pin: flags.pin.or(file.pin).map_or(Ok(Pin::Auto), |p| parse::pin(&p))?,
         spin: Duration::from_micros(flags.spin_us.or(file.spin_us).unwrap_or(0)),
         io_backend: flags

@@ -19,7 +19,7 @@ use ringkv_storage::error::remedy;
 use ringkv_wire::ids::Incarnation;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::Cell;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -180,6 +180,11 @@ impl DataDir {
         &self.path
     }
 
+    /// Returns the error that this directory is corrupt in the way that `what` describes.
+    pub(crate) fn corruption(&self, what: impl Into<String>) -> DirError {
+        DirError::Corruption { dir: self.path.clone(), what: what.into() }
+    }
+
     /// Durably records that the node is about to contact seeds. It then never founds a cluster by itself. The
     /// incarnation changes if the node last waited under another name or address.
     ///
@@ -204,8 +209,7 @@ impl DataDir {
     /// Fails if `map` does not list the incarnation, or if a file cannot be written.
     pub fn record_membership(&mut self, map: &ClusterMap) -> Result<Membership, DirError> {
         let Some(membership) = Membership::find(map, self.identity.incarnation) else {
-            let what = "the cluster map does not list this node".into();
-            return Err(DirError::Corruption { dir: self.path.clone(), what });
+            return Err(self.corruption("the cluster map does not list this node"));
         };
         saved_map::write(&self.path, map)?;
         self.update(Identity { membership: Some(membership), ..self.identity })?;
@@ -240,8 +244,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the identity file cannot be written, or if the count is at its maximum.
     pub fn count_boot(&mut self) -> Result<u32, DirError> {
-        let at_maximum = || DirError::Corruption { dir: self.path.clone(), what: "`boots` is at its maximum".into() };
-        let boots = self.identity.boots.checked_add(1).ok_or_else(at_maximum)?;
+        let boots = self.identity.boots.checked_add(1).ok_or_else(|| self.corruption("`boots` is at its maximum"))?;
         self.update(Identity { boots, ..self.identity })?;
         Ok(boots)
     }
@@ -300,16 +303,16 @@ fn lock(dir: &Path) -> Result<DirLock, DirError> {
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false).mode(private::FILE_MODE);
     let mut file = options.open(&path).map_err(cannot("open", &path))?;
-    match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+    match file.try_lock() {
         Ok(()) => {}
-        Err(rustix::io::Errno::WOULDBLOCK) => {
+        Err(TryLockError::WouldBlock) => {
             let mut holder = String::new();
             // Best effort: the holder appears only in the error message.
             let _ = file.take(64).read_to_string(&mut holder);
             let holder = if holder.trim().is_empty() { "unknown".into() } else { holder.trim().to_owned() };
             return Err(DirError::Locked { dir: dir.to_owned(), holder });
         }
-        Err(e) => return Err(cannot("lock", &path)(e.into())),
+        Err(TryLockError::Error(e)) => return Err(cannot("lock", &path)(e)),
     }
     // Best effort: the PID is only for other processes' error messages, and the disk may be full.
     let _ = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "pid {}", std::process::id()));

@@ -22,7 +22,7 @@ use ringkv_net::Stream;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_shard::host::Transport;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::ids::StoreId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -112,7 +112,6 @@ struct Dispatcher {
     gossip: GossipHandle,
     map: SharedMap,
     next: Cell<usize>,
-    cluster: ClusterId,
     /// The length of a core's mailbox from which clients are rejected.
     client_handovers_max: usize,
 }
@@ -168,7 +167,7 @@ impl Dispatcher {
     fn reject(&self, stream: Stream, status: HandshakeStatus) {
         // A hello always fits the empty send buffer, so the write does not block.
         let (socket, tls) = stream.into_parts();
-        let reply = rejection_bytes(tls, listener::rejection(status, self.cluster));
+        let reply = rejection_bytes(tls, listener::rejection(status, self.map.membership().cluster));
         let _ = socket.into_std().and_then(|mut socket| socket.write_all(&reply));
     }
 }
@@ -219,7 +218,6 @@ impl Supervisor {
         let stores = (0..count).map(|store| self.mailboxes[core_of(store as u16)].clone()).collect();
         let running: RefCell<BTreeSet<u16>> = RefCell::new((0..count as u16).collect());
         let opening = running.clone();
-        let cluster = self.map.membership().cluster;
         let client_handovers_max = self.limits.clients_max.min(HANDOVERS_MAX / 2);
         Dispatcher {
             stores,
@@ -228,7 +226,6 @@ impl Supervisor {
             gossip: self.gossip.clone(),
             map: self.map.clone(),
             next: Cell::new(0),
-            cluster,
             client_handovers_max,
         }
     }

@@ -14,6 +14,7 @@ use crate::systemd::Systemd;
 use ringkv_net::Dialer;
 use ringkv_net::tls::{Identity, Pin};
 use ringkv_pki::{Bundle, Error, Loaded, Member, NODE_LIFETIME_S, Trust, now_s};
+use ringkv_storage::util::lock;
 use ringkv_wire::access::Security;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::host::{Certificates, Expiries};
@@ -22,7 +23,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -206,7 +207,7 @@ impl Tls {
     pub fn load_key(&self, dir: &DataDir) -> Result<(), DirError> {
         let id = dir.identity().membership.map(|membership| membership.node);
         let is_found = self.member().load(dir.path(), dir.identity().incarnation, id);
-        let is_found = is_found.map_err(|Error(what)| DirError::Corruption { dir: dir.path().to_owned(), what })?;
+        let is_found = is_found.map_err(|Error(what)| dir.corruption(what))?;
         if is_found { Ok(()) } else { self.save_key(dir) }
     }
 
@@ -383,7 +384,7 @@ impl Tls {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Poisoning is harmless: each field is usable by itself.
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.state)
     }
 }
 

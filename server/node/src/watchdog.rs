@@ -6,8 +6,9 @@
 
 use crate::host::core_thread::{CoreMessage, Mailbox};
 use crate::systemd::Systemd;
+use ringkv_storage::util::lock;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -150,7 +151,7 @@ impl Watchdog {
     }
 
     fn cores(&self) -> MutexGuard<'_, Vec<Core>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

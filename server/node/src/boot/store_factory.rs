@@ -11,6 +11,7 @@ use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
 use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::handle::{StoreHandle, Transition};
 use ringkv_shard::node_context::{MemoryAdvice, NodeContext};
+use ringkv_storage::util::lock;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
@@ -18,7 +19,7 @@ use ringkv_wire::store_status::host::Facts;
 use ringkv_wire::store_status::{DiskUse, GossipView, MemoryUse};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// The settings shared by all stores of a node.
@@ -97,7 +98,7 @@ impl NodeContext for StoreContext {
     }
 
     fn share_disk_use(&self, store: u16, own: &DiskUse) -> Vec<DiskUse> {
-        let mut all = self.disk_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.disk_use);
         all.insert(store, DiskUse { items: own.items.clone(), ..DiskUse::default() });
         all.iter().filter(|(other, _)| **other != store).map(|(_, disk)| disk.clone()).collect()
     }

@@ -1,6 +1,6 @@
 //! The schema of the TOML configuration file, and its conversion to configuration types.
 
-use crate::config::{ConfigError, Cores, StoreSettings, parse};
+use crate::config::{ConfigError, StoreSettings};
 use ringkv_core::gossip;
 use ringkv_process::log;
 use ringkv_storage::sst::block::compression::Compression;
@@ -105,10 +105,11 @@ impl ConfigFile {
 }
 
 impl CoresEntry {
-    pub fn resolve(self) -> Result<Cores, ConfigError> {
+    /// Returns the entry as the flag `--cores` would have it.
+    pub fn into_text(self) -> String {
         match self {
-            CoresEntry::Count(n) => parse::cores(&n.to_string()),
-            CoresEntry::List(list) => parse::cores(&list),
+            CoresEntry::Count(n) => n.to_string(),
+            CoresEntry::List(list) => list,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::config::{ConfigError, Cores, IoBackendChoice, Pin};
 use ringkv_wire::address::Address;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 /// Parses `auto`, `glommio` or `epoll`.
@@ -52,10 +53,7 @@ fn cpus(option: &str, text: &str) -> Result<Vec<usize>, ConfigError> {
         }
         cpus.extend(first..=last);
     }
-    let mut sorted = cpus.clone();
-    sorted.sort_unstable();
-    sorted.dedup();
-    if cpus.is_empty() || sorted.len() != cpus.len() {
+    if cpus.is_empty() || BTreeSet::from_iter(&cpus).len() != cpus.len() {
         return Err(invalid());
     }
     Ok(cpus)

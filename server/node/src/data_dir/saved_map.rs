@@ -2,6 +2,7 @@
 //!
 //! Any committed map that lists the node will do, because each store keeps the newest one in its own files.
 
+use super::cannot;
 use crate::data_dir::{DirError, Identity, Membership};
 use ringkv_shard::data_dir::{MAP_FILE, store_dir};
 use ringkv_shard::map_file::{MapFiles, decode_node_copy, encode_node_copy, node_copy_version};
@@ -19,8 +20,7 @@ use std::path::Path;
 /// # Errors
 /// [`DirError::Io`]. The file then has either its old or its new content.
 pub fn write(dir: &Path, map: &ClusterMap) -> Result<(), DirError> {
-    let failed = |source| DirError::Io { path: dir.join(MAP_FILE), what: "write the cluster map", source };
-    replace_file(dir, MAP_FILE, &encode_node_copy(map)).map_err(failed)
+    replace_file(dir, MAP_FILE, &encode_node_copy(map)).map_err(cannot("write the cluster map", &dir.join(MAP_FILE)))
 }
 
 /// Returns the map in `dir` if it is intact, and lists the node with `identity` or shows its removal.

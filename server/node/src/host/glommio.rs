@@ -247,7 +247,7 @@ impl GlommioHost {
     }
 
     pub fn take_events(&self, out: &mut Vec<NetEvent>) {
-        self.received_bytes.set(self.received_bytes.get() - self.table.event_bytes());
+        self.received_bytes.update(|received_bytes| received_bytes - self.table.event_bytes());
         self.table.take_events(out);
     }
 }

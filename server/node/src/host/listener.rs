@@ -18,6 +18,7 @@ use ringkv_core::share::{Slots, network_of};
 use ringkv_net::tls::{Offer, REQUIRED_ALERT};
 use ringkv_net::{DialError, Stream, read_hello};
 use ringkv_shard::host::Transport;
+use ringkv_storage::util::lock;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
@@ -28,8 +29,8 @@ use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
@@ -84,7 +85,7 @@ static ACCEPT_FAILED: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Returns whether the process has recently lacked a file descriptor for a new connection.
 pub fn has_accept_failed() -> bool {
-    ACCEPT_FAILED.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < ACCEPT_FAILURE_TIME)
+    lock(&ACCEPT_FAILED).is_some_and(|at| at.elapsed() < ACCEPT_FAILURE_TIME)
 }
 
 /// Accepts connections forever, and passes each to `on_hello` after reading exactly its hello.
@@ -114,7 +115,7 @@ pub async fn accept_loop(
             Err(e) => {
                 tracing::warn!("cannot accept connections: {e}; raise `ulimit -n`, or close unused clients");
                 if !displace_oldest(&pending, grace).await {
-                    *ACCEPT_FAILED.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+                    *lock(&ACCEPT_FAILED) = Some(Instant::now());
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
                 continue;

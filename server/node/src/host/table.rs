@@ -147,7 +147,7 @@ impl<C> ConnTable<C> {
 
     pub fn push_event(&self, event: NetEvent) {
         if let NetEvent::Received { bytes, .. } = &event {
-            self.event_bytes.set(self.event_bytes.get() + bytes.len());
+            self.event_bytes.update(|event_bytes| event_bytes + bytes.len());
         }
         self.events.borrow_mut().push(event);
         self.wake_waiter();
@@ -156,7 +156,7 @@ impl<C> ConnTable<C> {
     pub fn take_events(&self, out: &mut Vec<NetEvent>) {
         out.append(&mut self.events.borrow_mut());
         self.event_bytes.set(0);
-        self.drain_count.set(self.drain_count.get() + 1);
+        self.drain_count.update(|drain_count| drain_count + 1);
     }
 
     /// Returns the payload bytes of the `Received` events that the store has not taken.

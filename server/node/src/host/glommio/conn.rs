@@ -278,7 +278,7 @@ impl Conn {
     fn enqueue(&self, received: Bytes) {
         let mut inbox = self.inbox.borrow_mut();
         inbox.bytes += received.len();
-        self.host.received_bytes.set(self.host.received_bytes.get() + received.len());
+        self.host.received_bytes.update(|received_bytes| received_bytes + received.len());
         inbox.queue.push_back(received);
     }
 
@@ -329,11 +329,11 @@ impl Conn {
         while inbox.delivered_bytes < quota && !self.is_input_paused.get() && !self.is_backlogged() {
             let Some(received) = inbox.queue.pop_front() else { break };
             inbox.bytes -= received.len();
-            self.host.received_bytes.set(self.host.received_bytes.get() - received.len());
+            self.host.received_bytes.update(|received_bytes| received_bytes - received.len());
             let bytes = self.out.borrow_mut().decrypt(received)?;
             if !bytes.is_empty() {
                 inbox.delivered_bytes += bytes.len();
-                self.host.received_bytes.set(self.host.received_bytes.get() + bytes.len());
+                self.host.received_bytes.update(|received_bytes| received_bytes + bytes.len());
                 self.host.table.push_event(NetEvent::Received { conn: self.id, bytes });
             }
         }
@@ -342,7 +342,7 @@ impl Conn {
 
     fn clear_inbox(&self) {
         let inbox = self.inbox.take();
-        self.host.received_bytes.set(self.host.received_bytes.get() - inbox.bytes);
+        self.host.received_bytes.update(|received_bytes| received_bytes - inbox.bytes);
     }
 
     /// Tries to send a client's only chunk with a non-blocking system call. The caller must [`Conn::flush`] afterwards,

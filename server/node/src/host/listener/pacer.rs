@@ -7,8 +7,9 @@
 //! Nodes and clients alternate. Clients retry more often, so they would always be newer, although no shard can serve
 //! them until the nodes are connected.
 
+use ringkv_storage::util::lock;
 use std::convert::Infallible;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 
@@ -22,7 +23,7 @@ pub struct Pacer {
 
 impl Pacer {
     fn waiting(&self, is_node: bool) -> MutexGuard<'_, Vec<oneshot::Sender<()>>> {
-        self.waiting[usize::from(is_node)].lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting[usize::from(is_node)])
     }
 
     /// Waits until the caller may start its handshake. Cancel-safe.
