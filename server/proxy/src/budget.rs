@@ -28,7 +28,7 @@ pub enum Pressure {
 }
 
 /// Counts the bytes buffered for all clients against one limit.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct MemoryBudget {
     used_bytes: AtomicUsize,
     /// The part of `used_bytes` that is replies.
@@ -47,12 +47,9 @@ impl MemoryBudget {
     /// Creates an empty budget with a limit of `max_bytes`.
     pub fn new(max_bytes: usize) -> Arc<MemoryBudget> {
         Arc::new(MemoryBudget {
-            used_bytes: AtomicUsize::new(0),
-            reply_bytes: AtomicUsize::new(0),
             max_bytes,
-            shares: Mutex::default(),
             share_unit_bytes: (max_bytes >> 15).next_power_of_two(),
-            waiters: Mutex::default(),
+            ..MemoryBudget::default()
         })
     }
 

@@ -252,7 +252,7 @@ impl Cluster {
     }
 
     fn scripts(&self) -> Scripts<'_> {
-        Scripts { cache: self.settings.allows_scripts.then_some(&self.coordination.scripts), owner: self.owner }
+        Scripts { cache: &self.coordination.scripts, is_allowed: self.settings.allows_scripts, owner: self.owner }
     }
 
     /// Creates an empty pipeline whose replies are encoded in `version`.
@@ -393,15 +393,13 @@ impl Caller<'_> {
             };
             let result = match job {
                 Job::Op(op @ (Op::Set(_) | Op::Remove(_))) if !multi_key.covers(op) => writes.write_reply(op, &mut out),
-                Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)) if stays(reader.needs_fetch()) => continue,
+                Job::Op(op) if op.is_lookup() && stays(reader.needs_fetch()) => continue,
                 Job::Op(Op::Read(_, View::Value)) if reader.try_complete_get(*slot) => {
                     stage.set(Stage::Answered);
                     has_succeeded = true;
                     continue;
                 }
-                Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
-                    reader.write_reply(op, self, &mut out).await
-                }
+                Job::Op(op) if op.is_lookup() => reader.write_reply(op, self, &mut out).await,
                 _ if writes.next_block_needs_values(matches!(job, Job::Exec(_))) && stays(true) => {
                     writes.skip_block_job();
                     continue;
@@ -451,7 +449,8 @@ impl Caller<'_> {
         };
         let mut reader = Reader::new(database, self.outbox, reads);
         for watch in new {
-            let found = reader.next(0).await.map_err(Clone::clone)?;
+            reader.fill(0).await;
+            let found = reader.take().map_err(Clone::clone)?;
             watch.seen.set(Some((database.id, found.map(|value| value.version))));
         }
         Ok(())

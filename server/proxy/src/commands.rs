@@ -215,7 +215,12 @@ impl Op {
 
     /// Returns whether the command cannot write.
     pub fn is_read(&self) -> bool {
-        matches!(self, Op::Read(..) | Op::Mget(_) | Op::Exists(_) | Op::Reply(_))
+        self.is_lookup() || matches!(self, Op::Reply(_))
+    }
+
+    /// Returns whether the operation only looks up its [keys](Op::read_keys).
+    pub fn is_lookup(&self) -> bool {
+        matches!(self, Op::Read(..) | Op::Mget(_) | Op::Exists(_))
     }
 
     /// Returns the size of the keys and values among the arguments.
@@ -267,4 +272,12 @@ pub fn integer(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if text.len() <= 20 => std::str::from_utf8(text).ok()?.parse().ok(),
         _ => None,
     }
+}
+
+/// Copies the command name `name` to `buffer` in upper case. Returns `None` if it does not fit.
+pub fn uppercase<'b>(name: &[u8], buffer: &'b mut [u8]) -> Option<&'b [u8]> {
+    let upper = buffer.get_mut(..name.len())?;
+    upper.copy_from_slice(name);
+    upper.make_ascii_uppercase();
+    Some(upper)
 }

@@ -485,10 +485,3 @@ impl Conn {
         }
     }
 }
-
-/// Sends the error reply for the connection limit, if that is possible without blocking.
-pub fn reject(stream: &TcpStream) -> io::Result<()> {
-    // The runtime has not yet seen the new socket become writable, so `try_write` would send nothing.
-    rustix::net::send(stream, b"-ERR max number of clients reached\r\n", SendFlags::NOSIGNAL)?;
-    Ok(())
-}

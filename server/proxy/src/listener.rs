@@ -7,7 +7,6 @@ use crate::budget::MemoryBudget;
 use crate::budget::slices::Slices;
 use crate::cluster::session::Session;
 use crate::cluster::{Cluster, Pipeline};
-use crate::conn;
 use crate::limits::{Limits, READ_BYTES};
 use crate::local::auth::Auth;
 use crate::local::info::Identity;
@@ -18,6 +17,7 @@ use crate::resp::requests::Command;
 use crate::ring::Router;
 use crate::tls::Acceptor;
 use crate::workers::Worker;
+use rustix::net::SendFlags;
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -215,7 +215,8 @@ fn reject(stream: &TcpStream, from: SocketAddr, global: &Global) {
         from.ip(),
         global.limits.max_connections
     );
-    if let Err(error) = conn::reject(stream) {
+    // The runtime has not yet seen the new socket become writable, so `try_write` would send nothing.
+    if let Err(error) = rustix::net::send(stream, b"-ERR max number of clients reached\r\n", SendFlags::NOSIGNAL) {
         tracing::debug!(%error, "cannot send the connection limit error to a rejected client");
     }
 }

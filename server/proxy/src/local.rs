@@ -8,12 +8,13 @@ pub mod state;
 
 use crate::cluster::DATABASES;
 use crate::cluster::session::not_in_transaction;
-use crate::commands::{NOT_AN_INTEGER, UNSUPPORTED, integer, unsupported};
+use crate::commands::{NOT_AN_INTEGER, UNSUPPORTED, integer, unsupported, uppercase};
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use crate::ring::{printable, wrong_arguments};
+use LocalCommand::*;
 use bytes::Bytes;
-use state::{Closing, ConnState, Mode, Replies, Transaction};
+use state::{Closing, ConnState, Mode, Replies};
 
 /// The version of Redis whose replies the proxy follows. Client libraries choose their commands by it.
 pub const REDIS_VERSION: &str = "7.0.0";
@@ -34,25 +35,22 @@ impl ConnState {
         info: impl FnOnce() -> String,
         has_memory: impl FnOnce() -> bool,
     ) -> Option<Vec<u8>> {
-        use LocalCommand::{Discard, Exec, Multi, Select, Watch};
         let mut out = Vec::new();
         let local = parse_local(command.name());
         if let Some(reply) = self.check_auth(local, command) {
             return Some(reply);
         }
-        let result = match (self.transaction, local) {
-            (Transaction::Refused, local) if !local.is_some_and(LocalCommand::runs_in_transaction) => {
+        let result = match local {
+            _ if self.is_multi_refused && !local.is_some_and(LocalCommand::runs_in_transaction) => {
                 Err(IN_REFUSED_TRANSACTION.into())
             }
-            (_, None) => Err(self.refusal()?),
-            (Transaction::None, Some(local @ (Multi | Exec | Discard | Watch))) if self.is_cluster => {
+            None => Err(self.refusal()?),
+            Some(local @ (Multi | Exec | Discard | Watch)) if self.is_cluster && !self.is_multi_refused => {
                 let text = self.refusal()?;
-                if matches!(local, Multi) {
-                    self.transaction = Transaction::Refused;
-                }
+                self.is_multi_refused = matches!(local, Multi);
                 Err(text)
             }
-            (_, Some(local)) if self.session.is_in_transaction() && !local.runs_in_transaction() => {
+            Some(local) if self.session.is_in_transaction() && !local.runs_in_transaction() => {
                 let executed = match local.can_be_queued() {
                     true => self.execute(local, command, info, &mut out),
                     false => Err(not_in_transaction(command.name())),
@@ -63,13 +61,10 @@ impl ConnState {
                     .and_then(|()| self.session.queue_reply(reply, has_memory()))
             }
             // The backend answers a valid `SELECT`, because it may have to create the keyspace.
-            (_, Some(Select)) if self.is_cluster => Err(self.select(command).err()?),
-            (_, Some(local)) => self.execute(local, command, info, &mut out),
+            Some(Select) if self.is_cluster => Err(self.select(command).err()?),
+            Some(local) => self.execute(local, command, info, &mut out),
         };
-        Some(match result {
-            Ok(()) => out,
-            Err(text) => write::error_reply(&text),
-        })
+        Some(result.map_or_else(|text| write::error_reply(&text), |()| out))
     }
 
     fn execute(
@@ -79,61 +74,71 @@ impl ConnState {
         info: impl FnOnce() -> String,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        match local {
-            LocalCommand::Ping => self.ping(command, out),
-            LocalCommand::Echo => echo(command, out),
-            LocalCommand::Hello => self.hello(&command.args()[1..], out),
-            LocalCommand::Select => self.select(command).and_then(|()| ok(out)),
-            LocalCommand::Client => self.client(command, out),
-            LocalCommand::Command => command_info(command, self.version, out),
-            LocalCommand::Info => {
-                write::text(out, self.version, &info_sections(&info(), &command.args()[1..]));
-                Ok(())
+        match (local, &command.args()[1..]) {
+            (Ping, []) => write::simple(out, "PONG"),
+            (Ping | Echo, [text]) => write::bulk(out, text),
+            (Hello, args) => self.hello(args, out)?,
+            (Select, _) => {
+                self.select(command)?;
+                write::ok(out);
             }
-            LocalCommand::Time => no_arguments(command).map(|()| time(out)),
-            LocalCommand::Config => self.config(command, out),
-            LocalCommand::Quit => {
+            (Client, [subcommand, args @ ..]) => self.client(subcommand, args, out)?,
+            (LocalCommand::Command, args) => command_info(args, self.version, out)?,
+            (Info, names) => write::verbatim(out, self.version, b"txt", info_sections(&info(), names).as_bytes()),
+            (Time, []) => {
+                let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                out.extend(write::command(&[now.as_secs().to_string(), now.subsec_micros().to_string()]));
+            }
+            (Config, [get, patterns @ ..]) if get.eq_ignore_ascii_case(b"GET") && !patterns.is_empty() => {
+                self.config(patterns, out)
+            }
+            (Config, [subcommand, ..]) => return Err(unknown_subcommand(subcommand, "CONFIG")),
+            (Quit, _) => {
                 self.closing = Some(Closing::Quit);
-                ok(out)
+                write::ok(out);
             }
-            LocalCommand::Http => {
+            (Http, _) => {
                 self.closing = Some(Closing::Http);
-                Err("ERR HTTP is not supported on this port".into())
+                return Err("ERR HTTP is not supported on this port".into());
             }
-            LocalCommand::Reset => {
-                no_arguments(command)?;
+            (Reset, []) => {
                 *self = ConnState::new(self.id, self.is_cluster, self.auth.reset());
                 write::simple(out, "RESET");
-                Ok(())
             }
-            LocalCommand::Multi => {
-                self.transaction = Transaction::Refused;
-                Err(unsupported(b"MULTI", "in front of Redis servers; no command runs until EXEC or DISCARD"))
+            (Multi, _) => {
+                self.is_multi_refused = true;
+                return Err(unsupported(b"MULTI", "in front of Redis servers; no command runs until EXEC or DISCARD"));
             }
-            LocalCommand::Exec => match std::mem::take(&mut self.transaction) {
-                Transaction::None => Err("ERR EXEC without MULTI".into()),
-                Transaction::Refused => Err("EXECABORT Transaction discarded because MULTI was refused".into()),
-            },
-            LocalCommand::Discard => match no_arguments(command).map(|()| std::mem::take(&mut self.transaction))? {
-                Transaction::None => Err("ERR DISCARD without MULTI".into()),
-                Transaction::Refused => ok(out),
-            },
+            (Exec, _) if self.is_multi_refused => {
+                self.is_multi_refused = false;
+                return Err("EXECABORT Transaction discarded because MULTI was refused".into());
+            }
+            (Exec, _) => return Err("ERR EXEC without MULTI".into()),
+            (Discard, []) if self.is_multi_refused => {
+                self.is_multi_refused = false;
+                write::ok(out);
+            }
+            (Discard, []) => return Err("ERR DISCARD without MULTI".into()),
             // `WATCH` affects only `EXEC`, which never runs a command, so the refusal needs no state.
-            LocalCommand::Watch => Err(unsupported(b"WATCH", "in front of Redis servers")),
-            LocalCommand::Unwatch => no_arguments(command).map(|()| self.session.unwatch()).and_then(|()| ok(out)),
-            LocalCommand::NoEffect => no_arguments(command).and_then(|()| ok(out)),
-            LocalCommand::Auth => Err(self.refuse(Mode::User)),
-            LocalCommand::Monitor => Err(self.refuse(Mode::Monitor)),
-            // In RESP3, a subscription does not change what other commands do.
-            LocalCommand::Subscribe if self.version == Version::Three => {
-                Err(format!("{UNSUPPORTED} {}", Mode::Subscription.reason()))
+            (Watch, _) => return Err(unsupported(b"WATCH", "in front of Redis servers")),
+            (Unwatch, []) => {
+                self.session.unwatch();
+                write::ok(out);
             }
-            LocalCommand::Subscribe => Err(self.refuse(Mode::Subscription)),
-            LocalCommand::Unsubscribe => {
-                self.unsubscribe(command, out);
-                Ok(())
+            (NoEffect, []) => write::ok(out),
+            (Auth, _) => return Err(self.refuse(Mode::User)),
+            (Monitor, _) => return Err(self.refuse(Mode::Monitor)),
+            // In RESP3, a subscription does not change what other commands do.
+            (Subscribe, _) if self.version == Version::Three => {
+                return Err(format!("{UNSUPPORTED} {}", Mode::Subscription.reason()));
+            }
+            (Subscribe, _) => return Err(self.refuse(Mode::Subscription)),
+            (Unsubscribe, _) => self.unsubscribe(command, out),
+            (Ping | Echo | Client | Time | Config | Reset | Discard | Unwatch | NoEffect, _) => {
+                return Err(wrong_arguments(command.name()));
             }
         }
+        Ok(())
     }
 
     fn databases(&self) -> u8 {
@@ -165,15 +170,6 @@ impl ConnState {
             }
             write::integer(out, 0);
         }
-    }
-
-    fn ping(&self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        match command.args() {
-            [_] => write::simple(out, "PONG"),
-            [_, text] => write::bulk(out, text),
-            _ => return Err(wrong_arguments(command.name())),
-        }
-        Ok(())
     }
 
     /// Applies the arguments of `HELLO`. After an error, the version and the user that they name count as refused.
@@ -214,35 +210,30 @@ impl ConnState {
         }
         let version = self.version;
         write::map(out, version, 7);
-        for (key, value) in [("server", "kvproxy"), ("version", REDIS_VERSION)] {
-            write::bulk(out, key.as_bytes());
-            write::bulk(out, value.as_bytes());
-        }
+        write::field(out, "server", "kvproxy");
+        write::field(out, "version", REDIS_VERSION);
         write::bulk(out, b"proto");
         write::integer(out, if version == Version::Three { 3 } else { 2 });
         write::bulk(out, b"id");
         write::integer(out, i64::try_from(self.id).unwrap_or(i64::MAX));
-        for (key, value) in [("mode", "standalone"), ("role", "master")] {
-            write::bulk(out, key.as_bytes());
-            write::bulk(out, value.as_bytes());
-        }
+        write::field(out, "mode", "standalone");
+        write::field(out, "role", "master");
         write::bulk(out, b"modules");
         write::array(out, 0);
         Ok(())
     }
 
-    fn client(&mut self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        let [_, subcommand, rest @ ..] = command.args() else { return Err(wrong_arguments(command.name())) };
-        match (subcommand.to_ascii_uppercase().as_slice(), rest) {
+    fn client(&mut self, subcommand: &[u8], args: &[&[u8]], out: &mut Vec<u8>) -> Result<(), String> {
+        match (subcommand.to_ascii_uppercase().as_slice(), args) {
             (b"ID", []) => write::integer(out, i64::try_from(self.id).unwrap_or(i64::MAX)),
             (b"GETNAME", []) if self.name.is_empty() => write::null(out, self.version),
             (b"GETNAME", []) => write::bulk(out, &self.name),
             (b"SETNAME", [name]) => {
                 self.name = checked_name(name)?;
-                write::simple(out, "OK");
+                write::ok(out);
             }
             // Client libraries send their name and version. The proxy has no use for either.
-            (b"SETINFO", [_, _]) => write::simple(out, "OK"),
+            (b"SETINFO", [_, _]) => write::ok(out),
             (b"REPLY", [switch]) => {
                 self.replies = match (switch.to_ascii_uppercase().as_slice(), self.replies) {
                     (b"ON", _) => Replies::On,
@@ -250,11 +241,11 @@ impl ConnState {
                     (b"SKIP", _) => Replies::SkipTwo,
                     _ => return Err("ERR syntax error: CLIENT REPLY takes ON, OFF or SKIP".into()),
                 };
-                write::simple(out, "OK");
+                write::ok(out);
             }
             (b"TRACKING", [switch, ..]) => self.switch_off(Mode::Tracking, switch, out)?,
             (b"NO-TOUCH", [switch, ..]) => self.switch_off(Mode::NoTouch, switch, out)?,
-            _ => return Err(format!("ERR unknown subcommand '{}' of CLIENT", printable(subcommand))),
+            _ => return Err(unknown_subcommand(subcommand, "CLIENT")),
         }
         Ok(())
     }
@@ -265,16 +256,12 @@ impl ConnState {
             return Err(self.refuse(mode));
         }
         self.withdraw(mode);
-        ok(out)
+        write::ok(out);
+        Ok(())
     }
 
     /// Handles `CONFIG GET` for the settings that tools query. A pattern is either `*` or an exact name.
-    fn config(&self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        let patterns = match command.args() {
-            [_, get, patterns @ ..] if get.eq_ignore_ascii_case(b"GET") && !patterns.is_empty() => patterns,
-            [_, subcommand, ..] => return Err(format!("ERR unknown subcommand '{}' of CONFIG", printable(subcommand))),
-            _ => return Err(wrong_arguments(command.name())),
-        };
+    fn config(&self, patterns: &[&[u8]], out: &mut Vec<u8>) {
         let is_requested = |name: &str| patterns.iter().any(|w| w == b"*" || w.eq_ignore_ascii_case(name.as_bytes()));
         // The proxy itself persists nothing.
         let settings = [("appendonly", "no"), ("databases", &self.databases().to_string()), ("save", "")];
@@ -282,11 +269,7 @@ impl ConnState {
         let settings = settings.iter().chain(eviction.iter().filter(|_| self.is_cluster));
         let settings: Vec<_> = settings.filter(|(name, _)| is_requested(name)).collect();
         write::map(out, self.version, settings.len());
-        for (name, value) in settings {
-            write::bulk(out, name.as_bytes());
-            write::bulk(out, value.as_bytes());
-        }
-        Ok(())
+        settings.into_iter().for_each(|(name, value)| write::field(out, name, value));
     }
 }
 
@@ -339,11 +322,7 @@ fn parse_local(name: &[u8]) -> Option<LocalCommand> {
     }
     // The space after the colon of an HTTP header is optional.
     let name = name.get(..5).filter(|start| start.eq_ignore_ascii_case(b"HOST:")).unwrap_or(name);
-    let mut upper = [0; 12];
-    let upper = upper.get_mut(..name.len())?;
-    upper.copy_from_slice(name);
-    upper.make_ascii_uppercase();
-    Some(match &*upper {
+    Some(match uppercase(name, &mut [0; 12])? {
         b"PING" => LocalCommand::Ping,
         b"ECHO" => LocalCommand::Echo,
         b"HELLO" => LocalCommand::Hello,
@@ -370,24 +349,6 @@ fn parse_local(name: &[u8]) -> Option<LocalCommand> {
     })
 }
 
-fn ok(out: &mut Vec<u8>) -> Result<(), String> {
-    write::simple(out, "OK");
-    Ok(())
-}
-
-fn echo(command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-    let [_, text] = command.args() else { return Err(wrong_arguments(command.name())) };
-    write::bulk(out, text);
-    Ok(())
-}
-
-fn time(out: &mut Vec<u8>) {
-    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    write::array(out, 2);
-    write::bulk(out, now.as_secs().to_string().as_bytes());
-    write::bulk(out, now.subsec_micros().to_string().as_bytes());
-}
-
 /// Returns the sections of the `INFO` text `all` that `names` selects, separated by empty lines.
 fn info_sections(all: &str, names: &[&[u8]]) -> String {
     let is_named = |title: &str| names.iter().any(|name| name.eq_ignore_ascii_case(title.as_bytes()));
@@ -396,18 +357,18 @@ fn info_sections(all: &str, names: &[&[u8]]) -> String {
     sections.map(|section| format!("# {section}")).collect::<Vec<_>>().join("\r\n")
 }
 
-fn no_arguments(command: &Command<'_>) -> Result<(), String> {
-    if command.args().len() == 1 { Ok(()) } else { Err(wrong_arguments(command.name())) }
+fn unknown_subcommand(subcommand: &[u8], command: &str) -> String {
+    format!("ERR unknown subcommand '{}' of {command}", printable(subcommand))
 }
 
 /// Handles `COMMAND` by reporting no commands. Clients treat this like the reply of an old server.
-fn command_info(command: &Command<'_>, version: Version, out: &mut Vec<u8>) -> Result<(), String> {
-    let subcommand = command.arg(1).map(<[u8]>::to_ascii_uppercase);
+fn command_info(args: &[&[u8]], version: Version, out: &mut Vec<u8>) -> Result<(), String> {
+    let subcommand = args.first().map(|word| word.to_ascii_uppercase());
     match subcommand.as_deref() {
         None | Some(b"INFO" | b"LIST") => write::array(out, 0),
         Some(b"COUNT") => write::integer(out, 0),
         Some(b"DOCS") => write::map(out, version, 0),
-        Some(other) => return Err(format!("ERR unknown subcommand '{}' of COMMAND", printable(other))),
+        Some(other) => return Err(unknown_subcommand(other, "COMMAND")),
     }
     Ok(())
 }

@@ -76,10 +76,7 @@ impl Upstream {
 
     fn send(&self, command: &[u8], version: Version, outbox: &Rc<Outbox>, slot: ReplySlot) {
         self.sent.inc();
-        match version {
-            Version::Two => self.links[0].send(command, outbox, slot),
-            Version::Three => self.links[1].send(command, outbox, slot),
-        }
+        self.links[version as usize].send(command, outbox, slot);
     }
 
     /// Returns whether the server's keys belong to it now, and not to its successors.
@@ -282,10 +279,12 @@ impl Router {
             return Ok(());
         }
         let writes = matches!(split, Split::Mset | Split::Remove);
-        let commands: Vec<(&Upstream, Vec<u8>)> = parts
-            .iter()
-            .map(|(owner, positions)| (*owner, build_subcommand(command.name(), rest, positions, step)))
-            .collect();
+        // In `rest`, each key is followed by `step - 1` other arguments.
+        let subcommand = |positions: &[u32]| {
+            let args = positions.iter().flat_map(|&position| &rest[position as usize * step..][..step]);
+            write::command(&Vec::from_iter([&command.name()].into_iter().chain(args)))
+        };
+        let commands = Vec::from_iter(parts.iter().map(|(owner, positions)| (*owner, subcommand(positions))));
         let combine = match split {
             Split::Mget => Combine::Elements(parts.into_iter().map(|(_, positions)| positions).collect()),
             Split::Mset => Combine::Ok,
@@ -297,18 +296,6 @@ impl Router {
         }
         Ok(())
     }
-}
-
-/// Encodes command `name` for the keys at `positions`. In `rest`, each key is followed by `step - 1` other arguments.
-fn build_subcommand(name: &[u8], rest: &[&[u8]], positions: &[u32], step: usize) -> Vec<u8> {
-    let mut out = Vec::new();
-    write::array(&mut out, 1 + positions.len() * step);
-    write::bulk(&mut out, name);
-    for position in positions {
-        let first = *position as usize * step;
-        rest.iter().skip(first).take(step).for_each(|argument| write::bulk(&mut out, argument));
-    }
-    out
 }
 
 /// Returns Redis' error text for a wrong number of arguments to command `name`.

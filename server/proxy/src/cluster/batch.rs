@@ -93,7 +93,7 @@ pub struct Rules {
 ///
 /// Returns it with the leading jobs among which its own have the stage [`Stage::Batched`]. It includes the first job.
 pub fn next(jobs: &[Queued], rules: Rules) -> (Batch<'_>, &[Queued]) {
-    let is_read = |next: &Queued| matches!(next.job, Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)));
+    let is_read = |next: &Queued| matches!(&next.job, Job::Op(op) if op.is_lookup());
     let values_max = if rules.is_memory_short { 0 } else { BLOCK_VALUES_MAX };
     let readers_left = rules.window_values.min(values_max).max(1);
     let mut batch = Batch { is_read_only: jobs.iter().all(is_read), readers_left, ..Batch::default() };
@@ -138,7 +138,7 @@ impl<'a> Batch<'a> {
         let unused_or =
             |key: &Bytes, access: Access| self.accesses.get(&key[..]).is_none_or(|(used, _)| *used == access);
         match job {
-            Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
+            Job::Op(op) if op.is_lookup() => {
                 let fits = self.is_read_only || op.read_keys().iter().all(|key| unused_or(key, Access::Read));
                 if fits && multi_key.covers(op) {
                     let first = self.reads.uses.len();
@@ -414,7 +414,7 @@ impl WriteResults<'_> {
             Op::Set(pairs) => {
                 let result_of = |key: &Bytes| self.written.get(self.index_of(key)?);
                 check_write_errors(pairs.len(), pairs.iter().filter_map(|(key, _)| result_of(key)?.as_ref().err()))?;
-                write::simple(out, "OK");
+                write::ok(out);
             }
             Op::Remove(keys) => {
                 let mut indexes: Vec<usize> = keys.iter().filter_map(|key| self.index_of(key)).collect();

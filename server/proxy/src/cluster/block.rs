@@ -137,9 +137,9 @@ impl Block<'_> {
                     proven = Some(Condition { key: key.clone(), check });
                 }
                 // A value is too large for a step, or one command fails and the others must still run.
-                Err(error) if let Some(Detail::Aborted(_)) = error.detail() => break,
-                // The fallback writes each key once and has no gets, so it may fit where the plan does not.
-                Err(error) if let Some(Detail::CommandSize(_)) = error.detail() => break,
+                // For `CommandSize`, the fallback may fit where the plan does not: it writes each key once, and has no
+                // gets.
+                Err(error) if let Some(Detail::Aborted(_) | Detail::CommandSize(_)) = error.detail() => break,
                 Err(error) if error.outcome() == Outcome::Applied && !answers.iter().any(|a| a.needs_results()) => {
                     return done(&[]);
                 }

@@ -145,9 +145,11 @@ impl Databases {
         let created = if exists { Ok(()) } else { self.client.create_keyspace(name).await };
         // Another proxy may have created the keyspace in the meantime.
         match (self.client.keyspace(name).await, created) {
-            (Err(_), Err(error)) if let Some(AdminError::Refused(_)) = error.admin() => Err(failure("ERR", &error)),
-            (Err(_), Err(error)) if let Some(AdminError::Denied(_)) = error.admin() => Err(failure("NOPERM", &error)),
-            (Err(_), Err(error)) => Err(failure("NOTAPPLIED", &error)),
+            (Err(_), Err(error)) => Err(match error.admin() {
+                Some(AdminError::Refused(_)) => failure("ERR", &error),
+                Some(AdminError::Denied(_)) => failure("NOPERM", &error),
+                _ => failure("NOTAPPLIED", &error),
+            }),
             (found, _) => Ok(found?),
         }
     }

@@ -40,7 +40,7 @@ pub fn refusal(name: &str, resolve: Resolve) -> Failure {
 /// If the keyspace does not offer the command, or a key or a value is too long.
 pub fn check(job: &Job, name: &str, resolve: Resolve) -> Result<(), Failure> {
     let op = match (job, resolve) {
-        (Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_) | Op::Set(_) | Op::Remove(_))), Resolve::Lww) => op,
+        (Job::Op(op), Resolve::Lww) if op.is_lookup() || matches!(op, Op::Set(_) | Op::Remove(_)) => op,
         _ => return Err(refusal(name, resolve)),
     };
     if let Some(bytes) = op.keys().map(Bytes::len).find(|bytes| *bytes > EVENTUAL_KEY_BYTES_MAX) {

@@ -81,19 +81,21 @@ impl Failure {
 /// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOAUTH`, `NOPERM`, `OOM`, `NOTAPPLIED`,
 /// `UNKNOWN` or `UNDERREPLICATED`.
 pub fn error_text(error: &Error) -> String {
-    match (error.detail().map_or(Advice::FixRequest, Detail::advice), error.outcome()) {
-        (Advice::FixRequest, _) if matches!(error.detail(), Some(Detail::KeyspaceDropped { .. })) => DROPPED.into(),
-        _ if matches!(error.detail(), Some(Detail::Underreplicated { .. })) => format!("UNDERREPLICATED {error}"),
-        (Advice::FixRequest, _) if matches!(error.detail(), Some(Detail::Unauthenticated { .. })) => {
-            format!("NOAUTH {error}")
-        }
-        (Advice::FixRequest, _) if error.kind() == ringkv::ErrorKind::AccessDenied => format!("NOPERM {error}"),
-        (Advice::FixRequest, _) if error.kind() == ringkv::ErrorKind::OverLimit => format!("OOM {error}"),
-        (Advice::FixRequest, _) => format!("ERR {error}"),
-        (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
-        (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),
-        (_, Outcome::Unknown) => format!("UNKNOWN {error}"),
-    }
+    let is_final = matches!(error.detail().map_or(Advice::FixRequest, Detail::advice), Advice::FixRequest);
+    let code = match (error.detail(), error.outcome()) {
+        (Some(Detail::KeyspaceDropped { .. }), _) if is_final => return DROPPED.into(),
+        (Some(Detail::Underreplicated { .. }), _) => "UNDERREPLICATED",
+        (Some(Detail::Unauthenticated { .. }), _) if is_final => "NOAUTH",
+        _ if is_final => match error.kind() {
+            ringkv::ErrorKind::AccessDenied => "NOPERM",
+            ringkv::ErrorKind::OverLimit => "OOM",
+            _ => "ERR",
+        },
+        (_, Outcome::NotApplied) => "NOTAPPLIED",
+        (_, Outcome::Applied) => "UNKNOWN the command was applied, but its reply is lost:",
+        (_, Outcome::Unknown) => "UNKNOWN",
+    };
+    format!("{code} {error}")
 }
 
 #[cfg(test)]

@@ -122,12 +122,6 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the next value. The argument is that of [`Reader::fill`].
-    pub async fn next(&mut self, reply_bytes: usize) -> Result<Option<&Value>, &Error> {
-        self.fill(reply_bytes).await;
-        self.take()
-    }
-
     /// Writes the next value to the output as the reply to the `GET` in `slot`, if the value is at hand and the reply
     /// is due. Returns whether it did.
     pub fn try_complete_get(&mut self, slot: ReplySlot) -> bool {
@@ -136,7 +130,8 @@ impl<'a> Reader<'a> {
         self.outbox.try_complete_bulk(slot, &found.value) && self.take().is_ok()
     }
 
-    fn take(&mut self) -> Result<Option<&Value>, &Error> {
+    /// Returns the next value, which [`Reader::fill`] must have fetched.
+    pub fn take(&mut self) -> Result<Option<&Value>, &Error> {
         let result = self.reads.uses.get(self.next).and_then(|at| self.results.get(*at)?.as_ref());
         self.next += 1;
         let value = result.map_or(Ok(None), |result| result.as_ref().map(Option::as_ref))?;

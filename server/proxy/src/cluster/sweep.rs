@@ -5,6 +5,7 @@
 use super::Caller;
 use super::batch::KEYS_PER_CALL_MAX;
 use super::cursors::CURSOR_LIMIT;
+use super::databases::Database;
 use super::failure::Failure;
 use super::reader::{Charge, wait_for_room};
 use crate::budget::Pressure;
@@ -70,15 +71,16 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> 
             keys.await?.write(&mut out);
         }
         Sweep::Count => {
-            write::integer(&mut out, databases.with(caller.database, async |db| count(&db.client).await).await?);
+            let count = async |db: &Database| Ok(db.client.scan(KeyRange::all()).unordered().count().await?);
+            write::integer(&mut out, databases.with(caller.database, count).await? as i64);
         }
         Sweep::Flush => {
             databases.with(caller.database, async |db| flush(std::slice::from_ref(&db.client)).await).await?;
-            write::simple(&mut out, "OK");
+            write::ok(&mut out);
         }
         Sweep::FlushAll => {
             flush(&databases.existing().await?).await?;
-            write::simple(&mut out, "OK");
+            write::ok(&mut out);
         }
     }
     Ok(out)
@@ -139,15 +141,6 @@ async fn list(
         if limit.is_none() && keys.encoded.len() > SMALL_BYTES && caller.outbox.pressure() == Pressure::Full {
             return Err("NOTAPPLIED the proxy has no memory for so many keys now; use SCAN".into());
         }
-    }
-    Ok(keys)
-}
-
-async fn count(client: &Client) -> Result<i64, Failure> {
-    let mut scan = client.scan(KeyRange::all()).keys_only().unordered();
-    let mut keys = 0;
-    while let Some(page) = scan.next_page().await? {
-        keys += page.rows.len() as i64;
     }
     Ok(keys)
 }

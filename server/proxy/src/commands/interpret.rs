@@ -146,7 +146,7 @@ impl Workspace {
             Op::Exists(keys) => write::integer(out, keys.iter().filter(|key| self.entry(key).exists()).count() as i64),
             Op::Set(pairs) => {
                 pairs.iter().for_each(|(key, value)| self.entry(key).put(value.clone(), Some(TtlChange::Clear)));
-                write::simple(out, "OK");
+                write::ok(out);
             }
             Op::Remove(keys) => {
                 write::integer(out, keys.iter().filter_map(|key| self.entry(key).remove()).count() as i64);
@@ -168,7 +168,7 @@ impl Workspace {
                     self.entry(from).remove();
                     self.entry(to).put(value, Some(ttl.unwrap_or(TtlChange::Clear)));
                 }
-                if *overwrites { write::simple(out, "OK") } else { write::integer(out, moves.into()) }
+                if *overwrites { write::ok(out) } else { write::integer(out, moves.into()) }
             }
             Op::Script(_) => return Err("ERR a script cannot run another script"),
             Op::Reply(reply) => out.extend_from_slice(reply),
@@ -236,7 +236,7 @@ impl Entry {
             Update::Set { value, must_exist, expiry, reply } => {
                 let writes = must_exist.is_none_or(|must_exist| must_exist == self.exists());
                 match reply {
-                    SetReply::Status if writes => write::simple(out, "OK"),
+                    SetReply::Status if writes => write::ok(out),
                     SetReply::Status => write::null(out, context.version),
                     SetReply::Flag => write::integer(out, writes.into()),
                     SetReply::OldValue => self.write(View::Value, context, out),

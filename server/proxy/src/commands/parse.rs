@@ -2,7 +2,9 @@
 
 use super::glob::Pattern;
 use super::view::View;
-use super::{ExpireFlags, Expiry, NOT_AN_INTEGER, Op, Request, SetReply, Sweep, Update, integer, unsupported};
+use super::{
+    ExpireFlags, Expiry, NOT_AN_INTEGER, Op, Request, SetReply, Sweep, Update, integer, unsupported, uppercase,
+};
 use crate::resp::write;
 use crate::ring::{key_specs, printable, wrong_arguments};
 use bytes::Bytes;
@@ -32,9 +34,7 @@ type Parsed<T> = Option<Result<T, String>>;
 pub fn parse(words: &[&[u8]], now_ms: i64) -> Result<Request, String> {
     let (given, args) = words.split_first().map_or((&[][..], words), |(name, args)| (*name, args));
     let mut upper = [0; 12];
-    let Some(name) = upper.get_mut(..given.len()) else { return Err(refusal(given, args)) };
-    name.copy_from_slice(given);
-    name.make_ascii_uppercase();
+    let name = uppercase(given, &mut upper).ok_or_else(|| refusal(given, args))?;
     let parsed = parse_op(name, args, now_ms).map(|op| op.map(Request::Op));
     match parsed.or_else(|| Some(parse_sweep(name, args)?.map(|sweep| Request::Sweep(Box::new(sweep))))) {
         None => Err(refusal(given, args)),

@@ -204,7 +204,7 @@ impl Answer {
             _ => 0,
         };
         match self {
-            Answer::Ok => write::simple(&mut out, "OK"),
+            Answer::Ok => write::ok(&mut out),
             Answer::Null => write::null(&mut out, context.version),
             Answer::Flag(flag) => write::integer(&mut out, (*flag).into()),
             Answer::Encoded(reply) => out.extend_from_slice(reply),

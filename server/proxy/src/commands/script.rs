@@ -107,8 +107,10 @@ impl Script {
 /// The part of the cache that one token can see and flush.
 #[derive(Clone, Copy)]
 pub struct Scripts<'a> {
-    /// The cache, or `None` if scripts are turned off.
-    pub cache: Option<&'a Mutex<Cache>>,
+    /// The cache.
+    pub cache: &'a Mutex<Cache>,
+    /// Whether the proxy runs scripts, which `--no-scripts` turns off.
+    pub is_allowed: bool,
     /// The token.
     pub owner: Owner,
 }
@@ -120,7 +122,7 @@ impl Scripts<'_> {
     /// Those of [`parse`](super::parse::parse), and a refusal if scripts are turned off. If the command `is_queued`
     /// in a transaction, a script that the cache lacks is an error too, so that the other commands do not run alone.
     pub fn parse(self, name: &[u8], args: &[&[u8]], database: u8, is_queued: bool) -> Result<Op, String> {
-        if self.cache.is_none() {
+        if !self.is_allowed {
             return Err(unsupported(name, "by this proxy, which runs with --no-scripts"));
         }
         let name = name.to_ascii_uppercase();
@@ -140,18 +142,18 @@ impl Scripts<'_> {
 
     /// Removes a script that does not compile.
     pub fn forget(self, digest: &str) {
-        self.cache.inspect(|cache| lock(cache).remove(self.owner, digest));
+        lock(self.cache).remove(self.owner, digest);
     }
 
     fn find(self, digest: &[u8]) -> Option<Arc<Script>> {
         let digest =
             std::str::from_utf8(digest).ok().filter(|digest| digest.len() == DIGEST_BYTES)?.to_ascii_lowercase();
-        lock(self.cache?).find(self.owner, &digest)
+        lock(self.cache).find(self.owner, &digest)
     }
 
     fn load(self, text: &[u8]) -> Result<Arc<Script>, String> {
         let script = self.add(text)?;
-        self.cache.map_or(Ok(()), |cache| lock(cache).load(self.owner, &script))?;
+        lock(self.cache).load(self.owner, &script)?;
         Ok(script)
     }
 
@@ -164,7 +166,7 @@ impl Scripts<'_> {
             return Ok(known);
         }
         let script = Arc::new(Script::new(text, digest)?);
-        self.cache.inspect(|cache| lock(cache).remember(self.owner, &script));
+        lock(self.cache).remember(self.owner, &script);
         Ok(script)
     }
 
@@ -196,8 +198,8 @@ impl Scripts<'_> {
                 args.iter().for_each(|digest| write::integer(&mut out, self.find(digest).is_some().into()));
             }
             (b"FLUSH", [] | [_]) if args.iter().all(is_mode) => {
-                self.cache.inspect(|cache| lock(cache).flush(self.owner));
-                write::simple(&mut out, "OK");
+                lock(self.cache).flush(self.owner);
+                write::ok(&mut out);
             }
             (b"FLUSH", _) => write::error(&mut out, "ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
             // A script ends at its limits, and never blocks the server.
@@ -217,7 +219,7 @@ mod tests {
     #[test]
     fn cache_keeps_the_newest_script() {
         let cache = Mutex::default();
-        let scripts = Scripts { cache: Some(&cache), owner: None };
+        let scripts = Scripts { cache: &cache, is_allowed: true, owner: None };
         for number in 0..100 {
             let script = scripts.add(format!("{number:03}").repeat(SOURCE_BYTES_MAX / 3).as_bytes()).unwrap();
             assert_eq!(scripts.find(script.digest.as_bytes()), Some(script));

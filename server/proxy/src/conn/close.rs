@@ -63,8 +63,9 @@ impl CloseReason {
     pub fn label(&self) -> Option<&'static str> {
         Some(match self {
             CloseReason::Done => return None,
-            CloseReason::Protocol(_) | CloseReason::Http | CloseReason::Handshake(_) => "protocol",
-            CloseReason::Unauthenticated => "protocol",
+            CloseReason::Protocol(_) | CloseReason::Http | CloseReason::Handshake(_) | CloseReason::Unauthenticated => {
+                "protocol"
+            }
             CloseReason::Revoked => "revoked",
             CloseReason::Displaced => "displaced",
             CloseReason::Idle => "idle",

@@ -13,7 +13,6 @@ use crate::resp::write;
 use crate::ring::wrong_arguments;
 use ringkv::internal::{Detail, ErrorExt};
 use ringkv_wire::access::Token;
-use std::fmt;
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -32,12 +31,6 @@ pub struct Auth {
     pub has_changed: bool,
     /// The token of the last command, and that command's arguments if it is a `HELLO`.
     login: Option<(Token, Option<Vec<Vec<u8>>>)>,
-}
-
-impl fmt::Debug for Auth {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Auth").field("is_locked", &self.is_locked).finish_non_exhaustive()
-    }
 }
 
 impl Auth {
@@ -137,9 +130,10 @@ impl ConnState {
         self.auth.backend = Some(backend);
         self.auth.is_locked = false;
         match hello {
-            Some(args) => self.hello(&args.iter().map(Vec::as_slice).collect::<Vec<_>>(), out),
-            None => super::ok(out),
+            Some(args) => self.hello(&args.iter().map(Vec::as_slice).collect::<Vec<_>>(), out)?,
+            None => write::ok(out),
         }
+        Ok(())
     }
 }
 

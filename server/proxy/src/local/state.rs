@@ -10,16 +10,6 @@ use crate::commands::UNSUPPORTED;
 use crate::resp::Version;
 use bytes::Bytes;
 
-/// The connection's position in a `MULTI` block that does not reach the backend.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Transaction {
-    /// Commands run as they arrive.
-    #[default]
-    None,
-    /// `MULTI` was refused. Commands are refused until `EXEC`, `DISCARD` or `RESET`.
-    Refused,
-}
-
 /// A connection state that changes the meaning of later commands, and that the proxy cannot provide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
@@ -98,7 +88,7 @@ pub enum Closing {
 }
 
 /// Per-connection state that local commands read and change.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct ConnState {
     /// The connection ID, as reported by `CLIENT ID` and `HELLO`.
     pub id: u64,
@@ -113,7 +103,8 @@ pub struct ConnState {
     /// Whether the backend is a cluster, which has transactions and several databases.
     pub(super) is_cluster: bool,
     pub(super) name: Bytes,
-    pub(super) transaction: Transaction,
+    /// Whether `MULTI` was refused. Commands are then refused until `EXEC`, `DISCARD` or `RESET`.
+    pub(super) is_multi_refused: bool,
     pub(super) replies: Replies,
     /// The modes that the client has requested and not withdrawn, each at most once.
     refused: Vec<Mode>,

@@ -4,6 +4,7 @@
 //! length, and does not recurse. Only an incomplete line is ever scanned again.
 
 use super::ProtocolError;
+use crate::commands::integer;
 use crate::limits::{ARGUMENTS_MAX, DEPTH_MAX, LINE_BYTES_MAX};
 use memchr::memchr;
 
@@ -49,13 +50,7 @@ impl Framer {
 
     /// Creates a framer for RESP2 and RESP3 replies. RESP3's streamed types are rejected; no server sends them.
     pub fn replies() -> Framer {
-        Framer {
-            mode: Mode::Replies,
-            bulk_bytes_max: 1 << 40,
-            open_arrays: Vec::new(),
-            skip_bytes: 0,
-            in_message: false,
-        }
+        Framer { mode: Mode::Replies, ..Framer::requests(1 << 40) }
     }
 
     /// Scans `bytes` up to the end of the current message. They must start at the first byte not yet consumed.
@@ -140,22 +135,22 @@ impl Framer {
     }
 
     fn begin_string(&mut self, text: &[u8]) -> Result<(), ProtocolError> {
-        let invalid = ProtocolError::Length { what: "bulk" };
-        match parse_length(text) {
-            Some(bytes) if bytes <= self.bulk_bytes_max => self.skip_bytes = bytes + 2,
-            None if text == b"-1" && self.mode == Mode::Replies => {}
-            _ => return Err(invalid),
+        // `integer` rejects leading zeros. Redis would close the connection on them, and all clients share that
+        // connection.
+        match integer(text) {
+            Some(bytes @ 0..) if bytes as u64 <= self.bulk_bytes_max => self.skip_bytes = bytes as u64 + 2,
+            Some(-1) if self.mode == Mode::Replies => {}
+            _ => return Err(ProtocolError::Length { what: "bulk" }),
         }
         Ok(())
     }
 
     fn begin_array(&mut self, text: &[u8], elements_per_item: u64) -> Result<(), ProtocolError> {
-        let invalid = ProtocolError::Length { what: "multibulk" };
-        let max = if self.mode == Mode::Requests { ARGUMENTS_MAX as u64 } else { 1 << 40 };
-        let count = match parse_length(text) {
-            Some(count) if count <= max => count,
-            None if text == b"-1" => 0,
-            _ => return Err(invalid),
+        let max = if self.mode == Mode::Requests { ARGUMENTS_MAX as i64 } else { 1 << 40 };
+        let count = match integer(text) {
+            Some(count @ 0..) if count <= max => count as u64,
+            Some(-1) => 0,
+            _ => return Err(ProtocolError::Length { what: "multibulk" }),
         };
         if self.open_arrays.len() >= DEPTH_MAX {
             return Err(ProtocolError::TooDeep(DEPTH_MAX));
@@ -163,20 +158,6 @@ impl Framer {
         self.open_arrays.push(count * elements_per_item);
         Ok(())
     }
-}
-
-/// Parses an unsigned decimal number.
-///
-/// Leading zeros are rejected. Redis would close the connection on them, and all clients share that connection.
-fn parse_length(text: &[u8]) -> Option<u64> {
-    if text.len() > 1 && text.starts_with(b"0") {
-        return None;
-    }
-    let digit = |sum: u64, byte: &u8| {
-        let value = byte.checked_sub(b'0').filter(|value| *value <= 9)?;
-        sum.checked_mul(10)?.checked_add(u64::from(value))
-    };
-    (!text.is_empty()).then(|| text.iter().try_fold(0, digit)).flatten()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! A word may be quoted. Double quotes allow escapes such as `\n` and `\x41`; single quotes allow only `\'`.
 
 use super::{ProtocolError, write};
+use ringkv_wire::hex;
 
 /// Encodes an inline command as a RESP array. Returns `None` if the line is blank.
 ///
@@ -10,13 +11,7 @@ use super::{ProtocolError, write};
 /// If a quote is not closed, a closing quote is not followed by whitespace, or a `\x` escape is invalid.
 pub fn as_array(line: &[u8]) -> Result<Option<Vec<u8>>, ProtocolError> {
     let words = words(line)?;
-    if words.is_empty() {
-        return Ok(None);
-    }
-    let mut out = Vec::with_capacity(line.len() + 16 * words.len());
-    write::array(&mut out, words.len());
-    words.iter().for_each(|word| write::bulk(&mut out, word));
-    Ok(Some(out))
+    Ok((!words.is_empty()).then(|| write::command(&words)))
 }
 
 fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
@@ -67,17 +62,13 @@ fn parse_quoted(
             (_, b't') => word.push(b'\t'),
             (_, b'a') => word.push(7),
             (_, b'b') => word.push(8),
-            (_, b'x') => word.push(parse_hex(bytes)?),
+            (_, b'x') => {
+                let byte = bytes.next().zip(bytes.next()).and_then(|(high, low)| hex::byte(high, low));
+                word.push(byte.ok_or(ProtocolError::UnbalancedQuotes)?);
+            }
             (_, other) => word.push(other),
         }
     }
-}
-
-/// Parses the 2 hexadecimal digits of a `\x` escape.
-fn parse_hex(bytes: &mut impl Iterator<Item = u8>) -> Result<u8, ProtocolError> {
-    let mut digit =
-        || bytes.next().and_then(|byte| char::from(byte).to_digit(16)).ok_or(ProtocolError::UnbalancedQuotes);
-    Ok((digit()? * 16 + digit()?) as u8)
 }
 
 #[cfg(test)]

@@ -20,11 +20,11 @@ pub fn push(out: &mut Vec<u8>, version: Version, elements: usize) {
     header(out, if version == Version::Three { b'>' } else { b'*' }, elements);
 }
 
-/// Returns the command that consists of `words`.
-pub fn command(words: &[&[u8]]) -> Vec<u8> {
+/// Returns `words` as an array of bulk strings, which is the form of a command.
+pub fn command(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut out = Vec::new();
     array(&mut out, words.len());
-    words.iter().for_each(|word| bulk(&mut out, word));
+    words.iter().for_each(|word| bulk(&mut out, word.as_ref()));
     out
 }
 
@@ -40,9 +40,15 @@ pub fn set(out: &mut Vec<u8>, version: Version, members: usize) {
     header(out, if version == Version::Three { b'~' } else { b'*' }, members);
 }
 
-/// Appends human-readable text: a verbatim string in RESP3, and a bulk string in RESP2.
-pub fn text(out: &mut Vec<u8>, version: Version, text: &str) {
-    verbatim(out, version, b"txt", text.as_bytes());
+/// Appends a pair of a map whose name and value are strings.
+pub fn field(out: &mut Vec<u8>, name: &str, value: &str) {
+    bulk(out, name.as_bytes());
+    bulk(out, value.as_bytes());
+}
+
+/// Appends the status `OK`.
+pub fn ok(out: &mut Vec<u8>) {
+    simple(out, "OK");
 }
 
 /// Like [`text`], with the name of a `format`, which is cut or padded to 3 bytes.
@@ -104,21 +110,8 @@ pub fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
 }
 
 fn header(out: &mut Vec<u8>, kind: u8, number: usize) {
-    out.push(kind);
     // Format on the stack to avoid an allocation: every value has a header.
-    let mut digits = [0; 20];
-    let mut at = 20;
-    let mut rest = number;
-    loop {
-        at -= 1;
-        digits[at] = b'0' + (rest % 10) as u8;
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[at..]);
-    out.extend_from_slice(b"\r\n");
+    line(out, kind, itoa::Buffer::new().format(number).as_bytes());
 }
 
 #[cfg(test)]
@@ -130,7 +123,7 @@ mod tests {
         let encode = |version| {
             let mut out = Vec::new();
             map(&mut out, version, 1);
-            text(&mut out, version, "hi");
+            verbatim(&mut out, version, b"txt", b"hi");
             null(&mut out, version);
             integer(&mut out, -7);
             simple(&mut out, "OK");

@@ -66,7 +66,7 @@ impl Gather {
     fn combine_parts(&self, parts: &[&[u8]]) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         match &self.combine {
-            Combine::Ok => write::simple(&mut out, "OK"),
+            Combine::Ok => write::ok(&mut out),
             Combine::First => out.extend_from_slice(parts.first()?),
             Combine::All => {
                 let arrays = parts.iter().map(|part| replies::elements(part)).collect::<Option<Vec<_>>>()?;

@@ -3,6 +3,7 @@
 //! Only listed commands are forwarded. Commands that would block a shared server connection or change its state are
 //! rejected. Argument indexes count the command name as 0.
 
+use crate::commands::uppercase;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
@@ -150,11 +151,7 @@ static TABLE: LazyLock<HashMap<&'static str, Spec>> = LazyLock::new(|| {
 
 /// Returns the entry of command `name` (case-insensitive), or `None` if the command is unknown.
 pub fn spec(name: &[u8]) -> Option<Spec> {
-    let mut upper = [0; 24];
-    let upper = upper.get_mut(..name.len())?;
-    upper.copy_from_slice(name);
-    upper.make_ascii_uppercase();
-    TABLE.get(std::str::from_utf8(upper).ok()?).copied()
+    TABLE.get(std::str::from_utf8(uppercase(name, &mut [0; 24])?).ok()?).copied()
 }
 
 impl Routing {

@@ -88,8 +88,9 @@ pub fn report(servers: &[Server], joining: Option<Server>, tokens: bool) -> Resu
 
 fn shares(servers: &[Server], ring: &Ring) -> Vec<Share> {
     let mut widths = vec![(0, 0u64); servers.len()];
-    for (width, at) in range_widths(ring) {
-        widths.get_mut(at).into_iter().for_each(|(tokens, sum)| (*tokens, *sum) = (*tokens + 1, *sum + width));
+    for (width, (_, at)) in range_widths(ring.tokens().map(|(position, _)| position.0).collect()).zip(ring.tokens()) {
+        widths[at].0 += 1;
+        widths[at].1 += width;
     }
     let share = |(server, (tokens, sum)): (&Server, (usize, u64))| Share {
         server: server.name.clone(),
@@ -100,15 +101,10 @@ fn shares(servers: &[Server], ring: &Ring) -> Vec<Share> {
     servers.iter().zip(widths).map(share).collect()
 }
 
-/// Returns the width of each token's hash range, with the index of its server.
-fn range_widths(ring: &Ring) -> Vec<(u64, usize)> {
-    let tokens: Vec<(u32, usize)> = ring.tokens().map(|(position, at)| (position.0, at)).collect();
-    let mut before = tokens.last().map_or(0, |last| i64::from(last.0) - (1 << 32));
-    let range_width = |(position, at): (u32, usize)| {
-        let width = i64::from(position) - std::mem::replace(&mut before, i64::from(position));
-        (width.unsigned_abs(), at)
-    };
-    tokens.into_iter().map(range_width).collect()
+/// Returns the width of the range that ends at each of the ascending positions `ends`. The first range wraps around.
+fn range_widths(ends: Vec<u32>) -> impl Iterator<Item = u64> {
+    let mut before = ends.last().map_or(0, |last| i64::from(*last) - (1 << 32));
+    ends.into_iter().map(i64::from).map(move |end| end.abs_diff(std::mem::replace(&mut before, end)))
 }
 
 /// Computes the keys that move when the server list changes from `before` to `after`.
@@ -126,14 +122,8 @@ fn change(
     let owner = |ring: &Ring, servers: &[Server], at: u32| {
         ring.first_successor(Position(at), |_| true).and_then(|at| servers.get(at)).map(|server| server.name.clone())
     };
-    let mut last = edges.last().map_or(0, |last| i64::from(*last) - (1 << 32));
-    let mut moved = 0;
-    for edge in edges {
-        let width = i64::from(edge) - std::mem::replace(&mut last, i64::from(edge));
-        if owner(ring, before, edge) != owner(&ring_after, after, edge) {
-            moved += width;
-        }
-    }
+    let has_moved = |&(_, edge): &(u64, u32)| owner(ring, before, edge) != owner(&ring_after, after, edge);
+    let moved: u64 = range_widths(edges.clone()).zip(edges).filter(has_moved).map(|(width, _)| width).sum();
     Ok(Change {
         change,
         server: server.name.clone(),

@@ -121,13 +121,10 @@ impl Host {
             (b"PING", []) => write::simple(&mut out, "PONG"),
             (b"PING" | b"ECHO", [text]) => write::bulk(&mut out, text),
             (b"TIME", []) => {
-                write::array(&mut out, 2);
-                for part in [now_ms / 1000, now_ms % 1000 * 1000] {
-                    write::bulk(&mut out, part.to_string().as_bytes());
-                }
+                out = write::command(&[now_ms / 1000, now_ms % 1000 * 1000].map(|part| part.to_string()));
             }
             (b"SELECT", [number]) if integer(number) == Some(self.database.get().into()) => {
-                write::simple(&mut out, "OK");
+                write::ok(&mut out);
             }
             (b"SELECT", _) => {
                 let text = unsupported(&name, "in a script, except for the database of its connection");
