@@ -202,6 +202,18 @@ impl Admin {
         }
     }
 
+    /// Sends `command` to `store` itself, in one attempt. A repeated `id` only reports on the earlier work.
+    pub(crate) async fn command_store(
+        &self,
+        map: &ClusterMap,
+        store: StoreId,
+        id: u64,
+        command: Command,
+    ) -> Result<AdminReply, String> {
+        let dialer = self.dialer_to(map, store.node);
+        self.ask_store(map, store, |to| admin::command_store(&dialer, to, map.cluster, store, id, command)).await
+    }
+
     /// Runs one request to a store of `map` within the time limit. The error is the cause.
     pub(crate) async fn ask_store<'m, T, F: Future<Output = Result<T, AdminError>>>(
         &self,

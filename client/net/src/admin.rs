@@ -11,7 +11,7 @@ use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::{ADMIN_REQUEST_BYTES_MAX, MESSAGE_BYTES_MAX};
-use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport, VerificationReport};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -242,7 +242,11 @@ pub async fn fetch_status(
     store: StoreId,
 ) -> Result<String, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    StatusConnection::open(dialer, to, cluster, store, deadline).await?.fetch(deadline).await.map(|(json, _)| json)
+    StatusConnection::open(dialer, to, cluster, store, deadline)
+        .await?
+        .fetch(StatusRequest::Report, deadline)
+        .await
+        .map(|(json, _)| json)
 }
 
 /// A connection to one store, for a caller that fetches its status report or its objects again and again.
@@ -267,30 +271,23 @@ impl StatusConnection {
         Ok(StatusConnection { socket: connect_to_store(dialer, to, cluster, store, deadline).await?.0, to: to.clone() })
     }
 
-    /// Fetches the report as JSON text. Only a success returns the connection, so that a late reply is never taken for
-    /// the answer to the next request.
+    /// Fetches `part` of the status as JSON text. Only a success returns the connection, so that a late reply is never
+    /// taken for the answer to the next request.
     ///
     /// # Errors
     /// [`AdminError::Unreachable`] if no report has arrived by `deadline`.
-    pub async fn fetch(self, deadline: Instant) -> Result<(String, StatusConnection), AdminError> {
-        self.fetch_part(StatusRequest::Report, deadline).await
-    }
-
-    /// Like [`StatusConnection::fetch`], for any `part` of the status.
-    ///
-    /// # Errors
-    /// Those of [`StatusConnection::fetch`].
-    pub async fn fetch_part(
+    pub async fn fetch(
         mut self,
         part: StatusRequest,
         deadline: Instant,
     ) -> Result<(String, StatusConnection), AdminError> {
         let reply = exchange(&mut self.socket, Kind::Status, part.body(), deadline).await;
         let reply = reply.map_err(|e| cannot_reach(&self.to, e))?;
-        match decode_status_reply(reply.body).map_err(|e| cannot_reach(&self.to, e))? {
-            (header, json) if header.status == Status::Ok => Ok((json, self)),
-            (header, _) if header.status == Status::Forbidden => Err(AdminError::Denied(header.status.to_string())),
-            (header, _) => Err(cannot_reach(&self.to, header.status)),
+        let (header, json) = decode_status_reply(reply.body).map_err(|e| cannot_reach(&self.to, e))?;
+        match header.status {
+            Status::Ok => Ok((json, self)),
+            Status::Forbidden => Err(AdminError::Denied(header.status.to_string())),
+            status => Err(cannot_reach(&self.to, status)),
         }
     }
 
@@ -300,49 +297,10 @@ impl StatusConnection {
     }
 }
 
-/// Sends [`Command::Compact`] to `store` of the node at `to`, in one attempt of at most 10 s, and returns the progress.
-///
-/// `id` must be 64 random bits. The first request with an ID starts the work, and later ones only report on it.
-///
-/// # Errors
-/// Those of [`fetch_map`], and [`AdminError::Refused`] if the store has failed. Repeating the request is always safe.
-pub async fn compact_store(
-    dialer: &Dialer,
-    to: &Address,
-    cluster: ClusterId,
-    store: StoreId,
-    id: u64,
-) -> Result<CompactionReport, AdminError> {
-    match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Compact, ticket: None })
-        .await?
-    {
-        AdminReply::Compaction(report) => Ok(report),
-        _ => Err(cannot_reach(to, "the store sent no compaction report")),
-    }
-}
-
-/// Like [`compact_store`], for [`Command::Verify`].
-///
-/// # Errors
-/// Those of [`compact_store`].
-pub async fn verify_store(
-    dialer: &Dialer,
-    to: &Address,
-    cluster: ClusterId,
-    store: StoreId,
-    id: u64,
-) -> Result<VerificationReport, AdminError> {
-    match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Verify, ticket: None }).await?
-    {
-        AdminReply::Verification(report) => Ok(report),
-        _ => Err(cannot_reach(to, "the store sent no verification report")),
-    }
-}
-
 /// Sends a command such as [`Command::Repair`] to `store` of the node at `to`, in one attempt of up to 10 s.
 ///
 /// # Errors
-/// Those of [`compact_store`].
+/// Those of [`command_store`].
 pub async fn call_store(
     dialer: &Dialer,
     to: &Address,
@@ -350,22 +308,28 @@ pub async fn call_store(
     store: StoreId,
     command: Command,
 ) -> Result<(), AdminError> {
-    let request = AdminRequest { id: crate::unique_id(), command, ticket: None };
-    command_store(dialer, to, cluster, store, request).await.map(drop)
+    command_store(dialer, to, cluster, store, crate::unique_id(), command).await.map(drop)
 }
 
 /// Sends a command that the receiving store answers itself, and returns the reply if the store has accepted it.
-async fn command_store(
+///
+/// `id` must be 64 random bits. For [`Command::Compact`] and [`Command::Verify`], the first request with an ID starts
+/// the work, and later ones only report on it. The one attempt takes at most 10 s.
+///
+/// # Errors
+/// Those of [`fetch_map`], and [`AdminError::Refused`] if the store has failed. Repeating the request is always safe.
+pub async fn command_store(
     dialer: &Dialer,
     to: &Address,
     cluster: ClusterId,
     store: StoreId,
-    request: AdminRequest,
+    id: u64,
+    command: Command,
 ) -> Result<AdminReply, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     let (mut socket, _) = connect_to_store(dialer, to, cluster, store, deadline).await?;
     let mut body = Vec::new();
-    request.encode(&mut body);
+    AdminRequest { id, command, ticket: None }.encode(&mut body);
     let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| cannot_reach(to, e))?;
     if reply.kind == Kind::Refused {
         return Err(refusal(to, reply));

@@ -122,10 +122,6 @@ fn verify_peer(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Res
     })
 }
 
-fn node_name() -> Result<ServerName<'static>, Error> {
-    ServerName::try_from(NODE_NAME).map_err(|e| Error::General(e.to_string()))
-}
-
 /// The certificate with which a node proves itself, and the CAs whose nodes it trusts. Cloning is cheap.
 #[derive(Clone)]
 pub struct Identity {
@@ -252,7 +248,7 @@ async fn connect(
     };
     config.resumption = Resumption::disabled();
     config.alpn_protocols = protocols;
-    let name = node_name().map_err(io::Error::other)?;
+    let name = ServerName::try_from(NODE_NAME).map_err(io::Error::other)?;
     Ok(TlsConnector::from(Arc::new(config)).connect(name, socket).await?.into())
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, stream};
-use ringkv_net::admin::call_store;
+use ringkv_net::unique_id;
 use ringkv_wire::access::Right;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::NodeState;
@@ -89,7 +89,7 @@ impl Admin {
         let spread_ms = times().max().zip(times().min()).map_or(u64::MAX, |(latest, earliest)| latest - earliest);
         let are_corrections = steps.values().all(|step_ms| spread_ms < step_ms.unsigned_abs() / 2);
         if !are_corrections && 2 * nodes.values().filter(|has_step| **has_step).count() <= nodes.len() {
-            let stores = crate::text::names(&steps.keys().collect::<std::collections::BTreeSet<_>>());
+            let stores = crate::text::names(steps.keys());
             return Err(AdminError::Refused(format!(
                 "only the clocks of {stores} have jumped; correct them, or set the other nodes' clocks if those are wrong"
             )));
@@ -113,13 +113,10 @@ impl Admin {
     pub async fn accept_clock(&self, steps: &ClockSteps) -> Result<(), AdminError> {
         self.require(Right::Admin)?;
         let accept = |(&store, &step_ms): (&StoreId, _)| {
-            let command = Command::AcceptClock { step_ms };
-            self.ask_store(&self.map, store, move |to| async move {
-                call_store(&self.dialer_to(&self.map, store.node), to, self.map.cluster, store, command).await
-            })
+            self.command_store(&self.map, store, unique_id(), Command::AcceptClock { step_ms })
         };
         let requests: Vec<_> = steps.iter().map(accept).collect();
         let results: Vec<_> = stream::iter(requests).buffer_unordered(REQUESTS_MAX).collect().await;
-        results.into_iter().collect::<Result<(), _>>().map_err(AdminError::OutcomeUnknown)
+        results.into_iter().try_for_each(|result| result.map(drop)).map_err(AdminError::OutcomeUnknown)
     }
 }

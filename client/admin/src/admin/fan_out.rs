@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt, stream};
 
 use crate::{NodeId, StoreId};
 
@@ -57,21 +56,8 @@ impl Order {
 }
 
 async fn run<F: Future>(stores: Vec<StoreId>, ask: &impl Fn(StoreId) -> F) -> BTreeMap<StoreId, F::Output> {
-    let mut running = FuturesUnordered::new();
-    let mut results = BTreeMap::new();
-    for store in stores {
-        let request = ask(store);
-        running.push(async move { (store, request.await) });
-        if running.len() == CONNECTIONS_MAX
-            && let Some((store, result)) = running.next().await
-        {
-            results.insert(store, result);
-        }
-    }
-    while let Some((store, result)) = running.next().await {
-        results.insert(store, result);
-    }
-    results
+    let requests = stream::iter(stores).map(|store| ask(store).map(move |result| (store, result)));
+    requests.buffer_unordered(CONNECTIONS_MAX).collect().await
 }
 
 /// Returns the nodes of which no store has answered, each with one of its errors.

@@ -83,7 +83,7 @@ impl Admin {
         let fetch = |to| async move {
             let dialer = self.dialer_to(map, store.node);
             let connection = StatusConnection::open(&dialer, to, map.cluster, store, deadline).await?;
-            Ok::<_, AdminError>(connection.fetch_part(part, deadline).await?.0)
+            Ok::<_, AdminError>(connection.fetch(part, deadline).await?.0)
         };
         self.ask_store(map, store, fetch).await
     }

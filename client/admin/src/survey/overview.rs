@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::ring::topology::NodeInfo;
 
-use crate::health::Cause;
+use crate::health::{Cause, ReplicaHealth, ShardHealth};
 use crate::text::{count, names};
 use crate::{ClusterMap, NodeId, StoreId, Survey};
 
@@ -78,6 +78,13 @@ impl Totals {
         self.problems.extend(&other.problems);
         self
     }
+
+    /// Counts `replica` of `shard`, without its problem.
+    pub fn add_replica(&mut self, shard: &ShardHealth, replica: &ReplicaHealth) {
+        self.replicas += 1;
+        self.leaders += usize::from(shard.leader == Some(replica.store));
+        self.lag_entries_max = self.lag_entries_max.max(replica.lag_entries);
+    }
 }
 
 impl Survey {
@@ -99,10 +106,7 @@ impl Survey {
         }
         for shard in &self.health.shards {
             for replica in &shard.replicas {
-                let totals = all.entry(replica.store.node).or_default();
-                totals.replicas += 1;
-                totals.leaders += usize::from(shard.leader == Some(replica.store));
-                totals.lag_entries_max = totals.lag_entries_max.max(replica.lag_entries);
+                all.entry(replica.store.node).or_default().add_replica(shard, replica);
             }
         }
         for (&cause, problem) in &self.health.problems {

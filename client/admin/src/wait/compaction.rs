@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use ringkv_net::admin::compact_store;
+use ringkv_net::admin::command_store;
 use ringkv_wire::access::Right;
-use ringkv_wire::msg::admin::CompactionReport;
+use ringkv_wire::msg::admin::{AdminReply, Command, CompactionReport};
 use ringkv_wire::ring::topology::NodeInfo;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -108,7 +108,13 @@ impl<'a> Compaction<'a> {
         let id = self.id;
         let ask = |store: StoreId| async move {
             let dialer = admin.dialer_to(map, store.node);
-            admin.ask_store(map, store, |to| compact_store(&dialer, to, map.cluster, store, id)).await
+            let compact = |to| async move {
+                match command_store(&dialer, to, map.cluster, store, id, Command::Compact).await? {
+                    AdminReply::Compaction(report) => Ok(report),
+                    _ => Err(AdminError::Unreachable(format!("{to}: the store sent no compaction report"))),
+                }
+            };
+            admin.ask_store(map, store, compact).await
         };
         let asked_at = Instant::now();
         let mut results = ask_all(self.running_stores(), ask).await;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use futures_util::{StreamExt, stream};
-use ringkv_net::admin::call_store;
+use futures_util::{StreamExt, TryFutureExt, stream};
+use ringkv_net::unique_id;
 use ringkv_wire::access::Right;
 use ringkv_wire::msg::admin::Command;
 use tokio::time::{Instant, sleep};
@@ -70,13 +70,8 @@ impl<'a> Repair<'a> {
 
     /// Sends the command to the stores that answer, unless they have it.
     async fn ask(&mut self) {
-        let admin = self.admin;
-        let map = &self.map;
-        let ask = |store: StoreId| async move {
-            let dialer = admin.dialer_to(map, store.node);
-            let sent = admin.ask_store(map, store, |to| call_store(&dialer, to, map.cluster, store, Command::Repair));
-            sent.await.map(|()| store)
-        };
+        let ask =
+            |store| self.admin.command_store(&self.map, store, unique_id(), Command::Repair).map_ok(move |_| store);
         let is_new = |store: &StoreId| self.replies[store].is_ok() && !self.asked.contains(store);
         let requests: Vec<_> = self.replies.keys().copied().filter(is_new).map(ask).collect();
         let accepted: Vec<_> = stream::iter(requests).buffer_unordered(REQUESTS_MAX).collect().await;

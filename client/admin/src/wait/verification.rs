@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ringkv_net::admin::verify_store;
 use ringkv_wire::access::Right;
-use ringkv_wire::msg::admin::ShardVerification;
+use ringkv_wire::msg::admin::{AdminReply, Command, ShardVerification};
 use ringkv_wire::ring::topology::ShardInfo;
 use tokio::time::Instant;
 
@@ -84,21 +83,16 @@ impl Goal for Verification<'_> {
     type Output = bool;
 
     async fn poll(&mut self) -> Result<Step<bool>, AdminError> {
-        let admin = self.admin;
-        let map = &self.admin.map;
-        let id = self.id;
         let before = self.progress();
-        let ask = |store: StoreId| async move {
-            let dialer = admin.dialer_to(map, store.node);
-            let report = admin.ask_store(map, store, |to| verify_store(&dialer, to, map.cluster, store, id));
-            report.await.map(|report| (store, report))
-        };
+        let ask = |store| self.admin.command_store(&self.admin.map, store, self.id, Command::Verify);
         let stores: BTreeSet<StoreId> = self.listed().flat_map(|shard| self.awaited(shard)).collect();
-        let results = ask_all(Vec::from_iter(stores), ask).await;
-        let reports = Vec::from_iter(results.into_values());
-        let is_running = reports.iter().flatten().any(|(_, report)| report.is_running);
-        for (store, report) in reports.into_iter().flatten() {
-            report.shards.into_iter().for_each(|it| drop(self.passes.entry(it.shard).or_default().insert(store, it)));
+        let mut is_running = false;
+        for (store, reply) in ask_all(Vec::from_iter(stores), ask).await {
+            let Ok(AdminReply::Verification(report)) = reply else { continue };
+            is_running |= report.is_running;
+            for pass in report.shards {
+                self.passes.entry(pass.shard).or_default().insert(store, pass);
+            }
         }
         let (done, all) = self.progress();
         if is_running || (done, all) != before {

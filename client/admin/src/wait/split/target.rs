@@ -93,12 +93,10 @@ impl SplitTarget {
         let finished = now.saturating_sub(map.splitting_shards().filter(|shard| shard.pool() == pool).count());
         let wanted = shards.map_or((finished + 1).next_power_of_two(), |shards| shards as usize);
         check_room(map, pool, wanted)?;
-        match shards.map(|shards| shards as usize) {
-            Some(shards) if shards < now => {
-                Err(format!("pool {pool} already has {now} shards, and shards cannot be merged; ask for more"))
-            }
-            _ => Ok(SplitTarget::Pool { pool, shards: wanted }),
+        if shards.is_some() && wanted < now {
+            return Err(format!("pool {pool} already has {now} shards, and shards cannot be merged; ask for more"));
         }
+        Ok(SplitTarget::Pool { pool, shards: wanted })
     }
 
     /// Returns the pools that the target concerns.

@@ -118,11 +118,11 @@ async fn fetch(
     deadline: Instant,
 ) -> Result<(String, StatusConnection), AdminError> {
     if let Some(open) = reused {
-        match open.fetch_part(*request, deadline).await {
+        match open.fetch(*request, deadline).await {
             // The connection may be older than the store's process, or a firewall may have dropped it.
             Err(_) if Instant::now() < deadline => {}
             result => return result,
         }
     }
-    StatusConnection::open(dialer, address, *cluster, *store, deadline).await?.fetch_part(*request, deadline).await
+    StatusConnection::open(dialer, address, *cluster, *store, deadline).await?.fetch(*request, deadline).await
 }
