@@ -23,7 +23,7 @@ use crate::layer::{DATA, verify_layer};
 use crate::manifest::{BackupId, FORMAT, Layer, Level, LogCursor, Manifest, Quality, Unit, UnitList};
 use crate::prune;
 use crate::reporter::{Phase, Reporter};
-use crate::repository::{Damaged, Full, Outdated, Repository, unless_damaged};
+use crate::repository::{Damaged, Full, Repository, is_unusable, unless_damaged};
 use crate::{Jobs, refused};
 use unit::UnitWriter;
 
@@ -118,7 +118,7 @@ struct Cursors {
 
 fn unless_unusable_base<T: Default>(read: anyhow::Result<T>, reporter: &dyn Reporter) -> anyhow::Result<T> {
     match read {
-        Err(error) if error.is::<Damaged>() || error.is::<Outdated>() => {
+        Err(error) if is_unusable(&error) => {
             reporter.warn(&format!("writing a full backup, because the previous one cannot be used: {error}"));
             Ok(T::default())
         }

@@ -56,7 +56,7 @@ impl LayerWriter {
         // A reader would find the wrong order only when the backup is needed.
         assert!(self.last_key.as_ref() < Some(&record.key), "the keys of a layer must ascend");
         self.last_key = Some(record.key.clone());
-        record.encode(|part| self.segment.extend_from_slice(part));
+        record.encode(&mut self.segment);
         self.layer.records += 1;
         if self.segment.len() >= self.repository.segment_bytes { self.advance().await } else { Ok(()) }
     }

@@ -68,14 +68,9 @@ impl<'r> Line<'r> {
         }
     }
 
-    /// Adds the key's version.
-    pub fn with_version(self, version: u64) -> Line<'r> {
-        Line { version: Some(version), ..self }
-    }
-
-    /// Adds the [text form](mod@key) of the key.
-    pub fn with_key_text(self, key: &[u8]) -> Line<'r> {
-        Line { key_text: key::key_text_field(key), ..self }
+    /// Returns the line that `kvctl scan` and `kvctl watch` show. It also has the version, and the key's text form.
+    pub fn detailed(row: &'r Row, keys_only: bool) -> Line<'r> {
+        Line { version: Some(row.version), key_text: key::key_text_field(&row.key), ..Line::new(row, keys_only) }
     }
 
     /// Writes the JSON and a newline.

@@ -9,7 +9,7 @@ use anyhow::Context;
 
 use crate::manifest::{BACKUPS, BackupId, Level, Quality};
 use crate::reporter::Reporter;
-use crate::repository::{Catalog, Damaged, Full, Outdated, Repository, unless_damaged};
+use crate::repository::{Catalog, Damaged, Full, Outdated, Repository, is_unusable, unless_damaged};
 use crate::{Jobs, refused};
 use scrub::Scrubber;
 pub(crate) use sweep::idle;
@@ -194,7 +194,7 @@ pub async fn delete(repository: &Repository, id: BackupId, is_forced: bool, jobs
             Ok(Some(manifest)) if Some(manifest.quality(&scrubber.damaged)) >= own => {
                 may_go = Some(scrubber.read_all(other, &manifest).await?) >= own;
             }
-            Err(error) if !error.is::<Damaged>() && !error.is::<Outdated>() => return Err(error),
+            Err(error) if !is_unusable(&error) => return Err(error),
             _ => {}
         }
     }

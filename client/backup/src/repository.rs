@@ -52,6 +52,11 @@ pub(crate) fn unless_damaged<T>(read: anyhow::Result<Option<T>>) -> anyhow::Resu
     read.or_else(|error| if error.is::<Damaged>() { Ok(None) } else { Err(error) })
 }
 
+/// Returns whether `error` means that a backup cannot be used, and not that the location has failed.
+pub fn is_unusable(error: &anyhow::Error) -> bool {
+    error.is::<Damaged>() || error.is::<Outdated>()
+}
+
 pub(crate) fn too_large(name: &str) -> anyhow::Error {
     damaged(name, "is too large for a backup file")
 }

@@ -1,6 +1,6 @@
 //! Records: the state of one key in a backup, and its encoding.
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 
 /// The value length of a deletion.
 const DELETED: u32 = u32::MAX;
@@ -51,16 +51,14 @@ impl Record {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Passes the parts of the encoded record to `put`.
-    pub fn encode(&self, mut put: impl FnMut(&[u8])) {
-        let mut header = [0; 22];
-        header[..2].copy_from_slice(&(self.key.len() as u16).to_le_bytes());
-        header[2..6].copy_from_slice(&self.value.as_ref().map_or(DELETED, |value| value.len() as u32).to_le_bytes());
-        header[6..14].copy_from_slice(&self.version.to_le_bytes());
-        header[14..].copy_from_slice(&self.expiry_ms.to_le_bytes());
-        put(&header);
-        put(&self.key);
-        put(self.value.as_deref().unwrap_or_default());
+    /// Appends the encoded record to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u16_le(self.key.len() as u16);
+        out.put_u32_le(self.value.as_ref().map_or(DELETED, |value| value.len() as u32));
+        out.put_u64_le(self.version);
+        out.put_u64_le(self.expiry_ms);
+        out.put_slice(&self.key);
+        out.put_slice(self.value.as_deref().unwrap_or_default());
     }
 
     /// Takes a record from the start of `input`. Returns `None` if it is malformed.

@@ -3,7 +3,6 @@
 //! The parts of a tuple are JSON, in which a byte string is an array of numbers, and a UUID is `{"uuid":"…"}`.
 
 use std::fmt;
-use std::io::{self, Write};
 
 use anyhow::{Context, bail};
 use foundationdb_tuple::{PackResult, TupleDepth, TupleUnpack, pack};
@@ -12,7 +11,7 @@ use ringkv::{Bytes, IntoBytes, KeyRange};
 use ringkv_wire::hex;
 use serde_json::{Value, json};
 
-use super::write_escaped;
+use super::escaped;
 
 /// A key or a prefix from a command line.
 #[derive(Clone, Debug)]
@@ -22,7 +21,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Parses the text that [`write_key`] writes.
+    /// Parses the text that [`key_text`] returns.
     pub fn parse(text: &[u8]) -> anyhow::Result<Key> {
         let [b'(', parts @ .., b')'] = text else { return Ok(Key { bytes: unescape(text)?, is_tuple: false }) };
         let hint = r#"expected a tuple such as ("user", 42); if the key is text, write its first character as \x28"#;
@@ -67,32 +66,23 @@ impl fmt::Display for Key {
     }
 }
 
-/// Returns the text that [`write_key`] writes.
+/// Returns a text for `key` that [`Key::parse`] reverses, and that no command takes for an option.
 pub fn key_text(key: &[u8]) -> String {
-    let mut text = Vec::new();
-    let _never_fails = write_key(key, &mut text);
-    String::from_utf8_lossy(&text).into_owned()
+    // Some plain texts are valid tuples too: `&` is `(false)`.
+    if !str::from_utf8(key).is_ok_and(is_printable)
+        && let Some(parts) = format_tuple(key)
+    {
+        return format!("({parts})");
+    }
+    match key {
+        [first @ b'-', ..] | [first @ b'(', .., b')'] => format!("\\x{first:02x}{}", escaped(&key[1..])),
+        _ => escaped(key),
+    }
 }
 
 /// Returns the field `key_text` of a JSON line. A key that is its own text form has none.
 pub fn key_text_field(key: &[u8]) -> Option<String> {
     Some(key_text(key)).filter(|text| text.as_bytes() != key)
-}
-
-/// Writes `key` so that [`Key::parse`] returns it, and no command takes it for an option.
-pub fn write_key(key: &[u8], out: &mut dyn Write) -> io::Result<()> {
-    // Some plain texts are valid tuples too: `&` is `(false)`.
-    if !str::from_utf8(key).is_ok_and(is_printable)
-        && let Some(parts) = format_tuple(key)
-    {
-        return write!(out, "({parts})");
-    }
-    match key {
-        [first @ b'-', ..] | [first @ b'(', .., b')'] => {
-            write!(out, "\\x{first:02x}").and_then(|()| write_escaped(&key[1..], out))
-        }
-        _ => write_escaped(key, out),
-    }
 }
 
 fn is_printable(text: &str) -> bool {

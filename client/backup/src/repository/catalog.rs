@@ -6,7 +6,7 @@ use anyhow::{Context, anyhow, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Damaged, Outdated, Repository, damaged, unless_damaged};
+use super::{Damaged, Outdated, Repository, damaged, is_unusable, unless_damaged};
 use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList};
 use crate::refused;
 use crate::reporter::Reporter;
@@ -99,8 +99,7 @@ impl Repository {
             match self.manifest_head(id).await {
                 Ok(Some(head)) if head.state_ms() <= time_ms => return Ok(id),
                 // An older backup must not silently take the place of the one that was asked for.
-                Err(error) if id.started_ms <= time_ms => return Err(error),
-                Err(error) if !error.is::<Damaged>() && !error.is::<Outdated>() => return Err(error),
+                Err(error) if id.started_ms <= time_ms || !is_unusable(&error) => return Err(error),
                 _ => {}
             }
         }

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use ringkv::Bytes;
 use ringkv_backup::line::key::unescape;
-pub use ringkv_backup::line::key::{Key, key_text, key_text_field};
+pub use ringkv_backup::line::key::{Key, key_text};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use serde::de::IgnoredAny;
 

@@ -218,7 +218,7 @@ async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()
 
 fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) -> io::Result<()> {
     if is_json {
-        return Line::new(row, keys_only).with_version(row.version).with_key_text(&row.key).write(out);
+        return Line::detailed(row, keys_only).write(out);
     }
     out.write_all(key_word(&row.key).as_bytes())?;
     if !keys_only {

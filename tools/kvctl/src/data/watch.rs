@@ -4,12 +4,12 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use futures_util::TryStreamExt;
 use ringkv::internal::{Detail, ErrorExt};
+use ringkv::scan::Row;
 use ringkv::watch::{Cursor, Event, Watch};
 use ringkv::{Client, Error, ErrorKind, KeyRange, Part};
+use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use ringkv_wire::limits::KEY_BYTES_MAX;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::EXIT_REFUSED;
 use crate::cli::times::parse_duration;
 use crate::data::kv::KeyspaceArgs;
-use crate::data::notation::{Key, key_parser, key_text_field};
+use crate::data::notation::{Key, key_parser};
 use crate::data::scan::Bounds;
 
 /// Exit code of a watch whose next changes are no longer kept.
@@ -114,19 +114,10 @@ fn print(events: &[Event], cursor: &Cursor) {
 fn event_json(event: &Event) -> Value {
     let removal = if event.is_expiry { "expire" } else { "delete" };
     let kind = if event.value.is_some() { "put" } else { removal };
-    let mut line = json!({"type": kind, "version": event.version, "shard": event.shard.to_string()});
-    for (name, bytes) in [("key", Some(&event.key)), ("value", event.value.as_ref())] {
-        match bytes.map(|bytes| (str::from_utf8(bytes), bytes)) {
-            Some((Ok(text), _)) => line[name] = json!(text),
-            Some((Err(_), bytes)) => line[format!("{name}_base64")] = json!(STANDARD.encode(bytes)),
-            None => {}
-        }
-    }
-    if let Some(ttl) = event.ttl {
-        line["ttl_ms"] = json!(ttl.as_millis() as u64);
-    }
-    if let Some(text) = key_text_field(&event.key) {
-        line["key_text"] = json!(text);
-    }
+    let value = event.value.clone().unwrap_or_default();
+    let row = Row { key: event.key.clone(), value, version: event.version, ttl: event.ttl };
+    let mut line = json!(Line::detailed(&row, event.value.is_none()));
+    line["type"] = json!(kind);
+    line["shard"] = json!(event.shard.to_string());
     line
 }

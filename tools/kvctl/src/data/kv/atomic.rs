@@ -162,10 +162,8 @@ fn describe_result(result: &StepResult) -> (String, serde_json::Value) {
         StepResult::Changed(changed) => ((if *changed { "done" } else { "no change" }).to_owned(), json!(changed)),
         StepResult::Number(number) => (number.to_string(), json!(number)),
         StepResult::Value(None) => ("not found".to_owned(), json!(null)),
-        StepResult::Value(Some(value)) => (format!("{:?}", show(value)), value_json(&value.clone().into())),
+        StepResult::Value(Some(value)) => {
+            (format!("{:?}", String::from_utf8_lossy(value)), value_json(&value.clone().into()))
+        }
     }
-}
-
-fn show(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
