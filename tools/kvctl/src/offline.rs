@@ -14,11 +14,18 @@ pub mod wal;
 use std::path::Path;
 use std::process::ExitCode;
 
+use ringkv_storage::disk::files::Root;
+use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::error::{DiskError, StorageError};
 use serde_json::{Value, json};
 
 /// Exit code for corrupt data. All other failures, such as a path that cannot be opened, exit with 2.
 pub const EXIT_CORRUPT: u8 = 4;
+
+/// Opens the directory `path` as a disk that refuses writes.
+fn read_only_disk(path: &Path) -> anyhow::Result<PosixDisk> {
+    Ok(PosixDisk::with_root(Root::read_only(path)?)?)
+}
 
 /// One corruption report.
 struct Corruption {

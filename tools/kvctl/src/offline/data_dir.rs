@@ -11,8 +11,6 @@ use ringkv_files::ActingAsOwner;
 use ringkv_shard::data_dir::{
     IDENTITY_FILE, Identity, LOCK_FILE, SCRATCH_SUFFIX, check_release, parse_incarnation, parse_store_dir, store_dir,
 };
-use ringkv_storage::disk::files::Root;
-use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Incarnation, StoreId};
 
@@ -108,11 +106,6 @@ impl StoreDir {
             initialized: identity.is_some_and(|identity| store < identity.initialized_stores),
             _lock: lock,
         })
-    }
-
-    /// Returns a read-only disk rooted at the store's directory.
-    pub fn disk(&self) -> anyhow::Result<PosixDisk> {
-        Ok(PosixDisk::with_root(Root::read_only(&self.path)?)?)
     }
 }
 

@@ -36,14 +36,12 @@ use std::process::ExitCode;
 use anyhow::bail;
 use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::map_file::MapFiles;
-use ringkv_storage::disk::files::Root;
-use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_wire::ids::ShardId;
 use serde_json::json;
 
-use super::Corruption;
 use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::tables::list_store_tables;
+use super::{Corruption, read_only_disk};
 use assess::{TableHealth, TreeAssessment};
 
 /// Assesses the directory `store`, and repairs it if `accept_loss`. Returns exit code 4 if a tree stays corrupt.
@@ -134,7 +132,7 @@ async fn assess(dir: &StoreDir, named: &[ShardId]) -> anyhow::Result<Vec<TreeAss
 
 /// Returns the shards for which the store's cluster map lists no replica on another store.
 async fn sole_replicas(dir: &StoreDir) -> anyhow::Result<BTreeSet<ShardId>> {
-    let disk = PosixDisk::with_root(Root::read_only(&dir.path.join(".."))?)?;
+    let disk = read_only_disk(&dir.path.join(".."))?;
     let (_, stored) = MapFiles::load(&disk, &store_dir(dir.id.store, 0), dir.wal_identity).await?;
     let shards = stored.iter().flat_map(|stored| &stored.map.shards);
     Ok(shards.filter(|shard| shard.stores().eq([dir.id])).map(|shard| shard.id).collect())

@@ -196,7 +196,7 @@ async fn dump(args: &SstArgs, values: bool, limit: u64) -> anyhow::Result<ExitCo
         let file = tables.files[at].display_path();
         let mut blocks = table.blocks();
         if !args.json {
-            crate::print_or_exit(format_args!("{file}"));
+            crate::print_or_exit(&file);
         }
         while let Some((number, records)) = blocks.next().await.filter(|_| remaining > 0) {
             match records {
@@ -219,22 +219,17 @@ fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> St
     let bytes = value.as_ref().map_or(0, |v| v.len());
     let content = value.as_ref().filter(|_| values).map(|value| value.escape_ascii().to_string());
     let details = super::objects::record_details(record);
+    let expiry_ms = record.as_sst_record().expires().then_some(record.expiry_ms);
     if as_json {
         let mut object = json!({ "kind": kind, "file": file, "key": key, "version": version, "value_bytes": bytes });
-        if record.as_sst_record().expires() {
-            object["expiry_ms"] = json!(record.expiry_ms);
-        }
-        if let Some(content) = content {
-            object["value"] = json!(content);
-        }
-        if let Some(details) = details {
-            object["object"] = details;
+        let optional = [("expiry_ms", json!(expiry_ms)), ("value", json!(content)), ("object", json!(details))];
+        for (name, value) in optional.into_iter().filter(|(_, value)| !value.is_null()) {
+            object[name] = value;
         }
         return object.to_string();
     }
     let content = content.map_or_else(String::new, |content| format!("  {content}"));
-    let expiry =
-        if record.as_sst_record().expires() { format!("  expires at {} ms", record.expiry_ms) } else { String::new() };
+    let expiry = expiry_ms.map_or_else(String::new, |ms| format!("  expires at {ms} ms"));
     let details = details.map_or_else(String::new, |details| format!("  object {details}"));
     format!("{version:>12} {kind:<9} {bytes:>8}  {key}{expiry}{details}{content}")
 }

@@ -5,8 +5,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::read_only_disk;
 use bytes::Bytes;
-use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use ringkv_storage::engine::TABLES_DIR;
@@ -109,14 +109,14 @@ pub fn display_key((keyspace, key): TreeKey<'_>) -> String {
 pub fn standalone_table(path: &Path) -> anyhow::Result<TableFile> {
     let root = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let disk = PosixDisk::with_root(Root::read_only(root)?)?;
+    let disk = read_only_disk(root)?;
     Ok(TableFile { root: root.to_owned(), disk, path: name.to_owned(), listed: None })
 }
 
 /// Lists the tables of the store in directory `store`. Tables that the manifest lists are included even if their files
 /// are missing.
 pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
-    let disk = PosixDisk::with_root(Root::read_only(store)?)?;
+    let disk = read_only_disk(store)?;
     let files = disk.list(TABLES_DIR).await?;
     let mut unlisted: BTreeMap<u64, Option<ListedTable>> =
         files.iter().filter_map(|name| table_number(name)).map(|number| (number, None)).collect();
@@ -126,7 +126,9 @@ pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     };
     let mut all = Vec::new();
     for (shard, tree) in &trees {
-        for (newer_runs, mut run) in runs_of(&tree.tables).into_iter().enumerate() {
+        // The manifest lists the tables of a sorted run together.
+        for (newer_runs, run) in tree.tables.chunk_by(|a, b| (a.level, a.run) == (b.level, b.run)).enumerate() {
+            let mut run = Vec::from_iter(run);
             run.sort_by(|a, b| a.bounds.smallest().cmp(&b.bounds.smallest()));
             for entry in run {
                 unlisted.remove(&entry.file.number);
@@ -142,12 +144,6 @@ pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     };
     let trees = trees.into_iter().map(|(shard, tree)| (shard, tree.flush_point)).collect();
     Ok(StoreTables { files: all.into_iter().map(file).collect(), trees, error })
-}
-
-/// Groups a tree's tables into sorted runs, in manifest order.
-fn runs_of(tables: &[TableEntry]) -> Vec<Vec<&TableEntry>> {
-    let same = |a: &TableEntry, b: &TableEntry| (a.level, a.run) == (b.level, b.run);
-    tables.chunk_by(same).map(|run| run.iter().collect()).collect()
 }
 
 impl TableFile {

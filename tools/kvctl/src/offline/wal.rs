@@ -16,7 +16,7 @@ use ringkv_wire::ids::ShardId;
 use serde_json::{Value, json};
 
 use super::data_dir::{LockMode, StoreArgs, StoreDir};
-use super::{Corruption, unquoted};
+use super::{Corruption, read_only_disk, unquoted};
 use crate::output::table;
 use row::Row;
 
@@ -142,7 +142,7 @@ async fn read(
 
 /// Returns the evidence that the WAL has lost batches after the `inspected` ones, if there is any.
 pub(super) async fn find_lost_end(dir: &StoreDir, inspected: &Inspection) -> anyhow::Result<Option<Corruption>> {
-    let durable_batch = durable_batch(&dir.disk()?, "", dir.wal_identity).await?;
+    let durable_batch = durable_batch(&read_only_disk(&dir.path)?, "", dir.wal_identity).await?;
     let Err(error) = inspected.end.check(WAL_DIR, durable_batch) else { return Ok(None) };
     Ok(Some(Corruption::from_error(&dir.path, error)?))
 }
@@ -152,7 +152,7 @@ pub(super) async fn read_remains(
     dir: &StoreDir,
     on_record: impl FnMut(LocatedRecord<'_>),
 ) -> anyhow::Result<Result<Inspection, Corruption>> {
-    let disk = dir.disk()?;
+    let disk = read_only_disk(&dir.path)?;
     // In an initialized data directory, a missing WAL is corruption and not a new store.
     let lost = |got: &str| StorageError::Corruption {
         path: WAL_DIR.to_owned(),
@@ -160,16 +160,18 @@ pub(super) async fn read_remains(
         expected: "the store's WAL".to_owned(),
         got: got.to_owned(),
     };
-    if dir.initialized && !disk.list("").await?.iter().any(|name| name == WAL_DIR) {
-        return Ok(Err(Corruption::from_error(&dir.path, lost("no directory"))?));
-    }
-    match inspect(&disk, WAL_DIR, dir.wal_identity, on_record).await {
-        Ok(inspected) if dir.initialized && inspected.segments.is_empty() => {
-            Ok(Err(Corruption::from_error(&dir.path, lost("no segment with a complete header"))?))
+    let error = if dir.initialized && !disk.list("").await?.iter().any(|name| name == WAL_DIR) {
+        lost("no directory")
+    } else {
+        match inspect(&disk, WAL_DIR, dir.wal_identity, on_record).await {
+            Ok(inspected) if dir.initialized && inspected.segments.is_empty() => {
+                lost("no segment with a complete header")
+            }
+            Ok(inspected) => return Ok(Ok(inspected)),
+            Err(error) => error,
         }
-        Ok(inspected) => Ok(Ok(inspected)),
-        Err(error) => Ok(Err(Corruption::from_error(&dir.path, error)?)),
-    }
+    };
+    Corruption::from_error(&dir.path, error).map(Err)
 }
 
 /// Returns the position of the torn tail as JSON, if there is one.
@@ -205,17 +207,13 @@ fn describe_wal(dir: &StoreDir, inspected: &Inspection) -> String {
         (Some(first), Some(last)) => format!("{} to {}", first.sequence, last.sequence),
         _ => "none".to_owned(),
     };
-    let others = inspected.unused_segments.len();
-    let batches = report.batches;
-    let entries = report.entries;
+    let unused = inspected.unused_segments.len();
+    let Inspection { last_batch, synced_batch, .. } = inspected;
     [
         format!("WAL of {}", dir.id),
-        format!("segments  {} ({range}), {others} unused files", report.segments),
-        format!(
-            "batches   {batches}, last {}, recorded as synced up to {}",
-            inspected.last_batch, inspected.synced_batch
-        ),
-        format!("entries   {entries}"),
+        format!("segments  {} ({range}), {unused} unused files", report.segments),
+        format!("batches   {}, last {last_batch}, recorded as synced up to {synced_batch}", report.batches),
+        format!("entries   {}", report.entries),
         format!("tail      {}", describe_tail(inspected)),
     ]
     .join("\n")

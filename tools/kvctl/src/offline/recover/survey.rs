@@ -12,7 +12,6 @@ use ringkv_core::recovery::{self, Plan, Survey};
 use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode_node_copy};
 use ringkv_shard::offline::describe_replicas;
-use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_wire::ids::{ClusterId, NodeId, ShardId, StoreId};
@@ -22,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::files::NodeFiles;
 use crate::offline::repair::assess::TableHealth;
 use crate::offline::tables::{TableFile, list_store_tables};
-use crate::offline::wal;
+use crate::offline::{read_only_disk, wal};
 use crate::output::progress_bar;
 
 /// The file of a [`Survey`]. It is JSON, and only the kvctl that wrote it needs to read it.
@@ -46,7 +45,7 @@ pub struct SurveyFile {
 impl SurveyFile {
     /// Reads the node's files without changing them. With `verify`, that includes every block of every table.
     pub async fn take(files: &NodeFiles, verify: bool) -> anyhow::Result<SurveyFile> {
-        let disk = PosixDisk::with_root(Root::read_only(&files.path)?)?;
+        let disk = read_only_disk(&files.path)?;
         let dir = files.path.display();
         let mut maps = Vec::new();
         let mut corrupt_stores = Vec::new();

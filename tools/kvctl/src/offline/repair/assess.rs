@@ -90,6 +90,16 @@ impl TableHealth {
             TableHealth::Missing(_) | TableHealth::Unreadable(_) => None,
         }
     }
+
+    fn corruptions(&self) -> Vec<&Corruption> {
+        match self {
+            TableHealth::Intact(_) => Vec::new(),
+            TableHealth::Partial { lost, metadata_error, .. } => {
+                metadata_error.iter().chain(lost.iter().map(|(_, corruption)| corruption)).collect()
+            }
+            TableHealth::Missing(corruption) | TableHealth::Unreadable(corruption) => vec![corruption],
+        }
+    }
 }
 
 impl TreeAssessment {
@@ -212,36 +222,20 @@ impl TreeAssessment {
     /// Prints each corruption and the resulting data loss.
     pub fn print(&self, as_json: bool) {
         let name = self.shard.to_string();
-        let mut corruptions = Vec::new();
         for (_, health) in &self.tables {
-            match health {
-                TableHealth::Intact(_) => {}
-                TableHealth::Missing(corruption) | TableHealth::Unreadable(corruption) => {
-                    corruptions.push((corruption, None))
+            let versions = health.table().map(OpenTable::entries_and_versions).map(|(_, min, max)| (min, max));
+            for corruption in health.corruptions() {
+                if as_json {
+                    let mut object = corruption.to_json();
+                    object["tree"] = json!(name);
+                    object["version_min"] = json!(versions.map(|v| v.0));
+                    object["version_max"] = json!(versions.map(|v| v.1));
+                    crate::print_best_effort(object);
+                } else {
+                    let any = if corruption.key_range.is_some() { "any version" } else { "any key" };
+                    let of = versions.map_or_else(|| any.to_owned(), |(min, max)| format!("versions {min} to {max}"));
+                    crate::print_best_effort(format_args!("{corruption}; {of}"));
                 }
-                TableHealth::Partial { table, lost, metadata_error, .. } => {
-                    let lost = lost.iter().map(|(_, corruption)| corruption);
-                    corruptions.extend(
-                        metadata_error
-                            .iter()
-                            .chain(lost)
-                            .map(|corruption| (corruption, Some(table.entries_and_versions()))),
-                    );
-                }
-            }
-        }
-        for (corruption, counts) in corruptions {
-            let versions = counts.map(|(_, min, max)| (min, max));
-            if as_json {
-                let mut object = corruption.to_json();
-                object["tree"] = json!(name);
-                object["version_min"] = json!(versions.map(|v| v.0));
-                object["version_max"] = json!(versions.map(|v| v.1));
-                crate::print_best_effort(object);
-            } else {
-                let any = if corruption.key_range.is_some() { "any version" } else { "any key" };
-                let of = versions.map_or_else(|| any.to_owned(), |(min, max)| format!("versions {min} to {max}"));
-                crate::print_best_effort(format_args!("{corruption}; {of}"));
             }
         }
         let lost = self.records_lost();

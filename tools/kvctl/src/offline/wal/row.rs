@@ -2,11 +2,12 @@
 
 use ringkv_storage::wal::inspect::{DiskRecord, LocatedRecord, RecoveryPoint};
 use ringkv_storage::wal::{ReplicaState, ShardState};
-use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
+use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
 use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::{Map, Value, json};
 
+use crate::offline::tables::display_key;
 use crate::offline::{objects, unquoted};
 
 /// Keys in text output are truncated to this many characters.
@@ -41,20 +42,30 @@ impl Row {
     /// Extracts the fields of a record.
     pub fn from_record(located: LocatedRecord<'_>) -> Row {
         let LocatedRecord { start, end_batch, record } = located;
-        let (term, index) = match record {
-            DiskRecord::Entry(entry) => (Some(entry.term), Some(entry.index)),
-            DiskRecord::HardState { hard, .. } => (Some(hard.term), None),
-            DiskRecord::Shard { state, .. } => (Some(state.hard.term), None),
-            DiskRecord::Compacted { index, term, .. } => (Some(*term), Some(*index)),
-            DiskRecord::Committed { index, .. } => (None, Some(*index)),
-            _ => (None, None),
+        let (kind, term, index) = match record {
+            DiskRecord::Entry(entry) => ("entry", Some(entry.term), Some(entry.index)),
+            DiskRecord::HardState { hard, .. } => ("hard state", Some(hard.term), None),
+            DiskRecord::Shard { state, .. } => ("shard state", Some(state.hard.term), None),
+            DiskRecord::ShardRemoved(_) => ("shard removed", None, None),
+            DiskRecord::Compacted { index, term, .. } => ("compacted", Some(*term), Some(*index)),
+            DiskRecord::Committed { index, .. } => ("committed", None, Some(*index)),
+            DiskRecord::RecoveryPoint(_) => ("recovery point", None, None),
+            DiskRecord::HeaderEnd { .. } => ("header end", None, None),
+            DiskRecord::OldestSegment(_) => ("oldest segment", None, None),
         };
         let details = record_details(record).as_object().cloned().unwrap_or_default();
-        let segment = start.segment;
-        let batch = start.number;
-        let offset = start.offset;
         let shard = shard_of(record).map(|shard| shard.to_string());
-        Row { segment, batch, end_batch, offset, kind: kind(record), shard, term, index, details }
+        Row {
+            segment: start.segment,
+            batch: start.number,
+            end_batch,
+            offset: start.offset,
+            kind,
+            shard,
+            term,
+            index,
+            details,
+        }
     }
 }
 
@@ -62,9 +73,7 @@ impl std::fmt::Display for Row {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let number = |n: Option<u64>| n.map_or_else(String::new, |n| n.to_string());
         let shard = self.shard.as_deref().unwrap_or_default();
-        let segment = self.segment;
-        let batch = self.batch;
-        let kind = self.kind;
+        let Row { segment, batch, kind, .. } = self;
         let term = number(self.term);
         let index = number(self.index);
         write!(f, "{segment:>8} {batch:>10} {kind:<14} {shard:<8} {term:>6} {index:>12} ")?;
@@ -99,20 +108,6 @@ fn truncate_key(text: &str) -> String {
     match text.char_indices().nth(KEY_DISPLAY_CHARS) {
         Some((end, _)) => format!("{}..", &text[..end]),
         None => text.to_owned(),
-    }
-}
-
-fn kind(record: &DiskRecord) -> &'static str {
-    match record {
-        DiskRecord::Entry(_) => "entry",
-        DiskRecord::HardState { .. } => "hard state",
-        DiskRecord::Shard { .. } => "shard state",
-        DiskRecord::ShardRemoved(_) => "shard removed",
-        DiskRecord::Committed { .. } => "committed",
-        DiskRecord::RecoveryPoint(_) => "recovery point",
-        DiskRecord::HeaderEnd { .. } => "header end",
-        DiskRecord::Compacted { .. } => "compacted",
-        DiskRecord::OldestSegment(_) => "oldest segment",
     }
 }
 
@@ -164,6 +159,7 @@ fn state_details(shard: &ShardState, kept: u64) -> Value {
 
 fn entry_details(entry: &Entry) -> Value {
     let bytes = entry.body.len();
+    let sized = |name: &str| json!({ "entry": name, "bytes": bytes });
     match entry.kind {
         EntryKind::Objects => objects::entry_details(&entry.body),
         EntryKind::Split => json!({ "entry": "split" }),
@@ -171,11 +167,11 @@ fn entry_details(entry: &Entry) -> Value {
         EntryKind::Verify => json!({ "entry": "verify" }),
         EntryKind::Empty => json!({ "entry": "empty" }),
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),
-        EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),
-        EntryKind::Expire => json!({ "entry": "expire", "bytes": bytes }),
-        EntryKind::Transactions => json!({ "entry": "transactions", "bytes": bytes }),
-        EntryKind::Sweep => json!({ "entry": "sweep", "bytes": bytes }),
-        EntryKind::Watch => json!({ "entry": "watch", "bytes": bytes }),
+        EntryKind::Configuration => sized("configuration"),
+        EntryKind::Expire => sized("expire"),
+        EntryKind::Transactions => sized("transactions"),
+        EntryKind::Sweep => sized("sweep"),
+        EntryKind::Watch => sized("watch"),
         EntryKind::Map => match ClusterMap::decode(entry.body.clone()) {
             Ok(map) => json!({ "entry": "map", "bytes": bytes, "epoch": map.epoch }),
             Err(error) => json!({ "entry": "map", "bytes": bytes, "error": error.to_string() }),
@@ -184,14 +180,11 @@ fn entry_details(entry: &Entry) -> Value {
             Ok(requests) => {
                 let ops: Vec<_> = requests.into_iter().flat_map(|request| request.ops).collect();
                 let of = |kind| ops.iter().filter(|op| op.kind == kind).count();
-                let key = |op: &Operation| (op.keyspace, op.key.clone());
-                let display = |op: &Operation| format!("{}:{}", op.keyspace.0, op.key.escape_ascii());
-                let smallest = ops.iter().min_by_key(|op| key(op));
-                let largest = ops.iter().max_by_key(|op| key(op));
+                let keys = || ops.iter().map(|op| (op.keyspace, &op.key[..]));
                 json!({
                     "entry": "operations", "bytes": bytes, "puts": of(OpKind::Put), "deletes": of(OpKind::Delete),
                     "commands": of(OpKind::Command),
-                    "smallest_key": smallest.map(display), "largest_key": largest.map(display),
+                    "smallest_key": keys().min().map(display_key), "largest_key": keys().max().map(display_key),
                 })
             }
             Err(error) => json!({ "entry": "operations", "bytes": bytes, "error": error.to_string() }),
