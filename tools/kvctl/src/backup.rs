@@ -18,14 +18,14 @@ use ringkv_backup::cluster::{BackupOptions, Cluster, SnapshotUse};
 use ringkv_backup::create::Written;
 use ringkv_backup::manifest::{BackupId, Manifest, Quality, Reading};
 use ringkv_backup::prune::{self, Pruned, Retention};
-use ringkv_backup::repository::{Damaged, Key, Outdated, Repository};
+use ringkv_backup::repository::{Damaged, Key, Outdated, Repository, is_unusable};
 use ringkv_backup::restore::{Conflict, Restore, RestoreOptions, Scope, Totals};
 use ringkv_backup::verify::verify;
 use ringkv_backup::{Jobs, location};
 use ringkv_process::errln;
 use serde_json::{Value, json};
 
-use crate::output::{count, escaped, names, print_result, progress_bar, strings, table, word};
+use crate::output::{count, escaped, names, print_result, progress_bar, spinner, strings, table, word};
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use arguments::{CreateArgs, Location, PruneArgs, RestoreArgs, Selection, Transfer};
 
@@ -64,7 +64,7 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
             })
         }
     };
-    let is_refusal = |error: &anyhow::Error| error.is::<Damaged>() || error.is::<Outdated>() || error.is::<Conflict>();
+    let is_refusal = |error: &anyhow::Error| is_unusable(error) || error.is::<Conflict>();
     result.map_err(|error| if is_refusal(&error) { refused(format!("{error:#}")) } else { error })
 }
 
@@ -128,8 +128,7 @@ async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<Ex
         (None, Some(id)) if create.resume && create.begin_only => id,
         (None, unfinished) => {
             unfinished.inspect(|id| errln!("kvctl: starting a new backup; --resume would have continued {id}"));
-            let spinner = progress_bar(None, "{spinner} preparing the backup");
-            spinner.enable_steady_tick(Duration::from_millis(100));
+            let _spinner = spinner("{spinner} preparing the backup");
             cluster.begin_backup(&repository, options, &TerminalReporter::without_bar()).await?
         }
     };

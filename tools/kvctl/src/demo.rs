@@ -27,7 +27,6 @@ use ringkv_storage::disk::private;
 use ringkv_testbed::{Cluster, Node};
 use rustix::fs::{FlockOperation, flock};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::output::strings;
 use cluster::{Demo, NODES_MAX, Processes};
@@ -131,11 +130,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         _ => Variant::Tour(Input::license()),
     };
     // SIGHUP keeps its default effect, so that the demo ends with its terminal. The nodes then end too.
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let stop = async {
-        tokio::select! { _ = interrupt.recv() => (), _ = terminate.recv() => () }
-    };
+    let stop = crate::listen_for_stop()?;
     let kvnode = cluster::kvnode_path()?;
     let (dir, _lock) = data_dir(&args)?;
     let out = Transcript::for_terminal(args.json.as_deref() == Some(Path::new("-")));

@@ -38,6 +38,7 @@ use manage::{cluster, compact, keyspace, moves, node, plan, repair, split, verif
 use monitor::scope::Scope;
 use monitor::{dashboard, disk, doctor, ring, status};
 use security::{tls, token};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit code of a command that the cluster or kvctl refused. Nothing has changed.
 const EXIT_REFUSED: u8 = 1;
@@ -405,6 +406,15 @@ fn is_writable(dir: &std::path::Path) -> bool {
     let probe = dir.join(format!(".kvctl-{}", std::process::id()));
     let created = std::fs::File::create_new(&probe).is_ok();
     created && std::fs::remove_file(&probe).is_ok()
+}
+
+/// Installs handlers for SIGINT and SIGTERM at once. The future completes at the first of these signals.
+fn listen_for_stop() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        tokio::select! { _ = interrupt.recv() => (), _ = terminate.recv() => () }
+    })
 }
 
 #[cfg(test)]

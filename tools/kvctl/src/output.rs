@@ -46,6 +46,13 @@ pub fn progress_bar(length: Option<u64>, template: &str) -> ProgressBar {
     length.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
+/// Returns a [progress bar](progress_bar) without a length, which turns by itself.
+pub fn spinner(template: &str) -> ProgressBar {
+    let bar = progress_bar(None, template);
+    bar.enable_steady_tick(std::time::Duration::from_millis(100));
+    bar
+}
+
 /// Returns the word for a replica's part in a move, if it has one.
 pub fn move_label(role: ReplicaRole) -> Option<&'static str> {
     match role {

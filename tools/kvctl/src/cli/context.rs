@@ -93,16 +93,39 @@ impl Contexts {
     }
 
     /// Applies `change` to the file, under a lock and by an atomic rename.
-    fn edit(change: impl FnOnce(&mut Contexts) -> anyhow::Result<()>) -> anyhow::Result<Contexts> {
+    fn edit(change: ContextCommand) -> anyhow::Result<Contexts> {
         let dir = dir()?;
         let path = dir.join(FILE);
         let failed = || format!("cannot write {}", path.display());
         let lock = ringkv_files::create_dir_all(&dir).and_then(|()| File::open(&dir)).with_context(failed)?;
         let _unsupported_on_nfs = lock.lock();
         let mut contexts = Contexts::load()?;
-        change(&mut contexts)?;
+        contexts.apply(change)?;
         ringkv_files::replace(&path, toml::to_string(&contexts)?).with_context(failed)?;
         Ok(contexts)
+    }
+
+    fn apply(&mut self, change: ContextCommand) -> anyhow::Result<()> {
+        match change {
+            ContextCommand::List => {}
+            ContextCommand::Set { name, url } => {
+                let is_word = name.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
+                ensure!(is_word && !name.is_empty(), "the name of a context has letters, digits, `_`, `-` and `.`");
+                self.contexts.insert(name.clone(), with_absolute_path(url.trim())?);
+                self.endpoint(&name)?;
+            }
+            ContextCommand::Use { name } => {
+                self.url(&name)?;
+                self.current = Some(name);
+            }
+            ContextCommand::Unset => self.current = None,
+            ContextCommand::Remove { name } => {
+                self.url(&name)?;
+                self.contexts.remove(&name);
+                self.current.take_if(|current| *current == name);
+            }
+        }
+        Ok(())
     }
 
     fn to_text(&self) -> String {
@@ -124,29 +147,9 @@ fn with_absolute_path(url: &str) -> anyhow::Result<String> {
 /// Runs `kvctl context`. Each command prints the resulting list.
 pub fn run(ContextArgs { command, json }: ContextArgs) -> anyhow::Result<ExitCode> {
     let contexts = match command {
-        ContextCommand::List => Contexts::load(),
-        ContextCommand::Set { name, url } => Contexts::edit(|all| {
-            let is_word = name.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
-            ensure!(is_word && !name.is_empty(), "the name of a context has letters, digits, `_`, `-` and `.`");
-            all.contexts.insert(name.clone(), with_absolute_path(url.trim())?);
-            all.endpoint(&name).map(drop)
-        }),
-        ContextCommand::Use { name } => Contexts::edit(|all| {
-            all.url(&name)?;
-            all.current = Some(name);
-            Ok(())
-        }),
-        ContextCommand::Unset => Contexts::edit(|all| {
-            all.current = None;
-            Ok(())
-        }),
-        ContextCommand::Remove { name } => Contexts::edit(|all| {
-            all.url(&name)?;
-            all.contexts.remove(&name);
-            all.current.take_if(|current| *current == name);
-            Ok(())
-        }),
-    }?;
+        ContextCommand::List => Contexts::load()?,
+        change => Contexts::edit(change)?,
+    };
     crate::print_best_effort(if json { format!("{:#}", json!(contexts)) } else { contexts.to_text() });
     if contexts.current.is_some()
         && let Some(variable) = Endpoint::choose(None, &[]).ok().as_ref().and_then(Endpoint::source)

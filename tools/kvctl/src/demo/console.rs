@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use super::checker;
 use crate::monitor::dashboard::Text;
+use crate::output::strings;
 use direct::Target;
 pub use request::{Op, Request};
 
@@ -159,7 +160,7 @@ impl Console<'_> {
         self.report.pool = Some(keyspace.pool);
         let text = format!("The key hashes to {hash:016x}, which is at {:.1}% of the ring.", fraction * 100.0);
         self.step((Kind::Hash, State::Ok, Source::Computed), None, text);
-        let nodes: Vec<_> = shard.stores().map(|store| store.node.to_string()).collect();
+        let nodes = strings(shard.stores().map(|store| store.node));
         let text = format!("Shard {} owns that position. Its replicas are on {}.", shard.id, nodes.join(", "));
         self.step((Kind::Shard, State::Ok, Source::Map), None, text);
     }

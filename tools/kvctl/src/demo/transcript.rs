@@ -1,7 +1,6 @@
 //! The steps of a scenario, and their forms in the terminal, in `--json` and on the page.
 
 use std::sync::Mutex;
-use std::time::Duration;
 
 use clap::Parser;
 use indicatif::ProgressBar;
@@ -46,9 +45,7 @@ pub struct Transcript {
 impl Transcript {
     /// Returns a transcript that prints each step, to standard error if standard output carries JSON.
     pub fn for_terminal(to_stderr: bool) -> Transcript {
-        let spinner = crate::output::progress_bar(None, "  {spinner} {msg}");
-        spinner.enable_steady_tick(Duration::from_millis(100));
-        Transcript { spinner: Some(spinner), to_stderr, ..Transcript::default() }
+        Transcript { spinner: Some(crate::output::spinner("  {spinner} {msg}")), to_stderr, ..Transcript::default() }
     }
 
     pub fn is_for_terminal(&self) -> bool {

@@ -1,5 +1,6 @@
 //! `kvctl cluster`: founds a cluster, and shows and changes its settings.
 
+use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,15 +13,15 @@ use ringkv_admin::wait::repeat;
 use ringkv_net::Dialer;
 use ringkv_net::admin::AdminError;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
-use ringkv_wire::ring::topology::ClusterSettings;
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardState};
+use ringkv_wire::ring::topology::{ClusterSettings, NodeInfo};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::cli::times::parse_duration;
 use crate::manage::keyspace::{parse_replicas, parse_shards};
 use crate::monitor::scope::{rack_cell, short_table};
-use crate::output::{count, print_result};
+use crate::output::{count, print_result, strings};
 use crate::security::tls::founding::SecurityArgs;
 use crate::security::tls::join;
 use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
@@ -268,16 +269,10 @@ pub async fn wait_until_ready(founder: &ClusterArgs) -> anyhow::Result<Admin> {
 fn describe_founded(map: &ClusterMap) -> (Value, String) {
     let mut nodes = Vec::new();
     let mut objects = Vec::new();
-    for node in &map.nodes {
-        let name = &node.name;
-        let address = &node.address;
-        let rack = &node.rack;
-        let weight = node.weight;
-        let stores = node.stores;
-        let cells = [&node.id as &dyn ToString, name, address, &rack_cell(rack), &weight, &stores];
-        nodes.push(Vec::from(cells.map(ToString::to_string)));
+    for NodeInfo { id, name, address, rack, weight, stores, .. } in &map.nodes {
+        nodes.push(strings([id as &dyn Display, name, address, &rack_cell(rack), weight, stores]));
         objects.push(
-            json!({"node": node.id, "name": name, "address": address, "rack": rack, "weight": weight, "stores": stores}),
+            json!({"node": id, "name": name, "address": address, "rack": rack, "weight": weight, "stores": stores}),
         );
     }
     let shards = map.shard_count(DEFAULT_POOL);

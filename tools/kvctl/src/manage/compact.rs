@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::Args;
-use ringkv_admin::wait::{Compaction, CompactionState};
+use ringkv_admin::wait::{Compaction, CompactionState, CompactionTotals};
 use ringkv_process::errln;
 use serde_json::json;
 
@@ -48,35 +48,31 @@ pub async fn run(args: CompactArgs) -> anyhow::Result<ExitCode> {
     };
     let result = wait::start(args.timeout).observe(&mut compaction, show).await;
     print(&args.cluster, &compaction);
-    let advice = "the stores that have received the request go on";
-    result.map(wait::completion_code).map_err(|error| wait::explain(error, advice))
+    wait::conclude(result, "the stores that have received the request go on")
 }
 
 fn print(args: &ClusterArgs, compaction: &Compaction) {
     let results = compaction.nodes();
-    let totals = compaction.totals();
+    let CompactionTotals { replicas_compacted, bytes_before, bytes_after, .. } = compaction.totals();
     let mut rows = table(["node", "name", "state", "replicas", "before", "after"]);
     for node in &results {
         let replicas = node.bytes_before.map(|_| format!("{} of {}", node.replicas_compacted, node.replicas));
         let [before, after] = [node.bytes_before, node.bytes_after].map(|bytes| or_dash(bytes.map(ByteSize)));
         rows.add_row([node.node.to_string(), node.name.clone(), word(node.state), or_dash(replicas), before, after]);
     }
-    let compacted = totals.replicas_compacted;
-    let before = totals.bytes_before;
-    let after = totals.bytes_after;
     let unreachable: Vec<_> =
         results.iter().filter(|node| node.state == CompactionState::Unreachable).map(|node| node.node).collect();
     let json = json!({
         "complete": results.iter().all(|node| node.state == CompactionState::Done),
-        "replicas_compacted": compacted,
-        "bytes_before": before,
-        "bytes_after": after,
+        "replicas_compacted": replicas_compacted,
+    "bytes_before": bytes_before,
+    "bytes_after": bytes_after,
         "unreachable": unreachable,
         "nodes": results,
     });
-    let replicas = count(compacted, "replica");
-    let before = ByteSize(before);
-    let after = ByteSize(after);
+    let replicas = count(replicas_compacted, "replica");
+    let before = ByteSize(bytes_before);
+    let after = ByteSize(bytes_after);
     let text =
         format!("{}\nCompacted {replicas}. Tables and WALs took {before}, and now take {after}.", rows.trim_fmt());
     print_result(args, json, text);

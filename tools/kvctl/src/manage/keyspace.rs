@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::times::parse_duration;
-use crate::output::{count, or_dash, print_result, table};
+use crate::output::{count, or_dash, print_result, table, word};
 use crate::{ClusterArgs, refused};
 use eventual::{Mode, ModeArgs, QuorumArgs};
 use usage::{SizeLimit, describe_limit, parse_size_limit};
@@ -186,6 +186,10 @@ struct Row {
 }
 
 impl Row {
+    fn find(map: &ClusterMap, name: &str) -> Option<Row> {
+        map.keyspace(name).map(|keyspace| Row::new(map, keyspace))
+    }
+
     fn new(map: &ClusterMap, keyspace: &KeyspaceInfo) -> Row {
         let pool = map.pool(keyspace.pool);
         let setting = keyspace.eventual;
@@ -223,7 +227,7 @@ fn rows_table(rows: &[Row]) -> String {
             row.name.clone(),
             row.id.to_string(),
             row.pool.to_string(),
-            if row.mode == Mode::Eventual { "eventual" } else { "strong" }.to_owned(),
+            word(row.mode),
             or_dash(row.resolve),
             replicas,
             quorum(row.read_quorum, row.read_majority),
@@ -257,7 +261,7 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
                 Some(epoch) => (epoch, format!("Created keyspace {name}.")),
                 None => (admin.map.epoch, format!("Keyspace {name} exists already.")),
             };
-            let row = admin.map.keyspace(&name).map(|keyspace| Row::new(&admin.map, keyspace));
+            let row = Row::find(&admin.map, &name);
             let text = format!("{title}{}\n\n{}", describe_limit(&admin.map, &name), rows_table(row.as_slice()));
             print_result(args, json!({"epoch": epoch, "created": created.is_some(), "keyspace": row}), text);
         }
@@ -298,7 +302,7 @@ async fn alter(
     let resize = replicas.map(|replicas| Command::AlterKeyspace { name: name.into(), replicas, whole_pool });
     let mut commands: Vec<Command> = resize.into_iter().chain(set_quorums).collect();
     // R and W must be at most N after each command.
-    if replicas < admin.map.keyspace(name).map(|keyspace| Row::new(&admin.map, keyspace).replicas) {
+    if replicas < Row::find(&admin.map, name).map(|row| row.replicas) {
         commands.reverse();
     }
     if commands.len() > 1 {
@@ -322,7 +326,7 @@ async fn alter(
     if has_quorums {
         // The change is applied, so a failure to describe it must not fail the command.
         let has_map = admin.refresh(epoch).await.is_ok();
-        let row = admin.map.keyspace(name).filter(|_| has_map).map(|keyspace| Row::new(&admin.map, keyspace));
+        let row = Row::find(&admin.map, name).filter(|_| has_map);
         parts.push(format!("Set R and W of keyspace {name}.\n\n{}", rows_table(row.as_slice())));
         json["keyspace"] = json!(row);
     }

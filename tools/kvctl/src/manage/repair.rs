@@ -77,8 +77,7 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
         move |repair: &Repair, text: &str| progress.show(repair.progress.repaired, repair.progress.replicas, text);
     let result = wait::start(args.timeout).observe(&mut repair, show).await;
     print(&args.cluster, &repair, started.elapsed());
-    let advice = "anti-entropy goes on, and `kvctl status` shows when the replicas last agreed";
-    result.map(wait::completion_code).map_err(|error| wait::explain(error, advice))
+    wait::conclude(result, "anti-entropy goes on, and `kvctl status` shows when the replicas last agreed")
 }
 
 fn eventual_pool(map: &ClusterMap, name: &str) -> anyhow::Result<u8> {

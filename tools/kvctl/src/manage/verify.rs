@@ -42,7 +42,7 @@ pub async fn run(args: VerifyArgs) -> anyhow::Result<ExitCode> {
     };
     let result = wait::start(args.timeout).observe(&mut verification, show).await;
     print(&args.cluster, &verification.shards());
-    result.map(wait::completion_code).map_err(|error| wait::explain(error, "the stores go on slowly in the background"))
+    wait::conclude(result, "the stores go on slowly in the background")
 }
 
 fn print(args: &ClusterArgs, shards: &[ShardVerification]) {

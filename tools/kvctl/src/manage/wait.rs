@@ -47,9 +47,10 @@ pub fn explain(error: WaitError, advice: &str) -> anyhow::Error {
     Unfinished { exit_code, message: format!("{why}, and stopped waiting ({state}); {advice}") }.into()
 }
 
-/// Returns the exit code of work on all replicas.
-pub fn completion_code(is_complete: bool) -> ExitCode {
-    ExitCode::from(if is_complete { 0 } else { EXIT_INCOMPLETE })
+/// Returns the exit code for a wait whose goal tells whether the work is complete. [`explain`] takes the `advice`.
+pub fn conclude(result: Result<bool, WaitError>, advice: &str) -> anyhow::Result<ExitCode> {
+    let is_complete = result.map_err(|error| explain(error, advice))?;
+    Ok(ExitCode::from(if is_complete { 0 } else { EXIT_INCOMPLETE }))
 }
 
 /// A progress bar on a terminal, and otherwise lines on standard error. Dropping the value removes the bar.

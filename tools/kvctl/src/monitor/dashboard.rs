@@ -24,7 +24,6 @@ use ringkv_admin::Survey;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::NodeId;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::ClusterArgs;
@@ -63,9 +62,7 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
         );
     }
     let seeds = cluster.seed_addresses()?;
-    let listen_for = |kind| signal(kind).context("cannot install the signal handlers");
-    let mut interrupt = listen_for(SignalKind::interrupt())?;
-    let mut terminate = listen_for(SignalKind::terminate())?;
+    let stop = crate::listen_for_stop().context("cannot install the signal handlers")?;
     let listener = bind(listen).await?;
     let url = url(listener.local_addr().context("cannot read the address of the listener")?);
     let silence = cluster.timeout_ms.map_or(SILENCE, |ms| Duration::from_millis(ms.into()));
@@ -77,8 +74,7 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
     });
     tokio::select! {
         never = dashboard.serve(listener, None) => match never {},
-        _ = interrupt.recv() => Ok(ExitCode::SUCCESS),
-        _ = terminate.recv() => Ok(ExitCode::SUCCESS),
+        () = stop => Ok(ExitCode::SUCCESS),
     }
 }
 

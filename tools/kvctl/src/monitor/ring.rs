@@ -136,8 +136,7 @@ impl PoolRing {
                 leaders: leaders.get(&Some(node.id.0)).copied().unwrap_or(0),
             }
         };
-        let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == pool.id);
-        let keyspaces = keyspaces.map(|keyspace| keyspace.name.clone()).collect();
+        let keyspaces = map.keyspaces_in(pool.id).map(|keyspace| keyspace.name.clone()).collect();
         let eventual = pool.eventual.is_some();
         PoolRing { pool: pool.id, eventual, keyspaces, nodes: map.nodes.iter().map(share).collect(), shards }
     }

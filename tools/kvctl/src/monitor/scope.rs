@@ -81,9 +81,7 @@ pub fn rack_cell(rack: &str) -> String {
 pub fn short_table(header: impl IntoIterator<Item: Display>, rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = table(header);
     let mut rows = rows.into_iter().fuse();
-    for row in rows.by_ref().take(ROWS_MAX) {
-        table.add_row(row);
-    }
+    table.add_rows(rows.by_ref().take(ROWS_MAX));
     match rows.count() {
         0 => table.trim_fmt(),
         more => format!("{}\n and {more} more", table.trim_fmt()),

@@ -81,7 +81,9 @@ fn text(survey: Survey, sections: &StatusSections, nodes: &BTreeSet<NodeId>, is_
     });
     parts.extend(shard_tables);
     parts.extend(sections.engine.then(|| render::metrics_table(&replies, "engine", render::engine).trim_fmt()));
-    parts.extend(sections.counters.then(|| render::counters_table(&replies).trim_fmt()));
+    parts.extend(
+        sections.counters.then(|| render::metrics_table(&replies, "counter", |it| it.counters.clone()).trim_fmt()),
+    );
     parts.join("\n\n")
 }
 
@@ -104,7 +106,7 @@ mod tests {
         let has = |name: &str, value: &str| engine.lines().any(|line| line.contains(name) && line.contains(value));
         assert!(has("write amplification", "2.50") && has("space amplification", "1.80"), "{engine}");
         assert!(has("memory_budget", "1000"), "{engine}");
-        let counted = render::counters_table(&replies).to_string();
+        let counted = render::metrics_table(&replies, "counter", |it| it.counters.clone()).to_string();
         assert!(counted.lines().any(|line| line.contains("writes") && line.contains('7')), "{counted}");
     }
 }

@@ -114,11 +114,7 @@ async fn connect(args: &ClusterArgs) -> anyhow::Result<(Admin, Credential)> {
 }
 
 /// Exchanges hellos with any store at `address`. The reply may be a rejection.
-async fn greet(credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
-    greet_with(Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT), credential, address).await
-}
-
-async fn greet_with(dialer: Dialer, credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
+async fn greet(dialer: Dialer, credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
     let hello = Hello { role: Role::Admin, ..Hello::client(Default::default(), StoreId::new(0, ANY_STORE)) };
     let dialer = dialer.with_credential(Some(credential.clone()));
     dialer.dial(address, hello).await.map_err(|error| anyhow!("{address}: {error}"))
@@ -131,7 +127,7 @@ async fn greet_all<'m>(
 ) -> Vec<(&'m NodeInfo, anyhow::Result<(Stream, Hello)>)> {
     let map = &admin.map;
     let ask = async |node: &'m NodeInfo| {
-        (node, greet_with(admin.dialer_to(map, node.id), credential, node.address_for_clients()).await)
+        (node, greet(admin.dialer_to(map, node.id), credential, node.address_for_clients()).await)
     };
     join_all(map.expected_nodes().filter(|node| !map.is_expelled(node.id)).map(ask)).await
 }
@@ -239,9 +235,7 @@ fn generate(args: &ClusterArgs, dir: &Path, credential_out: &Path) -> anyhow::Re
     }
     let trust = Trust::with_authority(now_s())?;
     trust.issue(&[], now_s(), u64::MAX)?.write(dir)?;
-    let credential = Credential::new(Vec::from_iter(trust.pin()), Token::generate(rand::random()).to_bytes());
-    ringkv_files::create_new(credential_out, credential.expose() + "\n")
-        .with_context(|| format!("cannot write {}", credential_out.display()))?;
+    create_credential(credential_out, Vec::from_iter(trust.pin()))?;
     let dir = dir.display().to_string();
     let file = credential_out.display().to_string();
     let text = format!(
@@ -251,4 +245,11 @@ fn generate(args: &ClusterArgs, dir: &Path, credential_out: &Path) -> anyhow::Re
     );
     print_result(args, json!({"dir": dir, "credential_file": file}), text);
     Ok(())
+}
+
+/// Writes a credential with `pins` and a random token to the new file `path`.
+fn create_credential(path: &Path, pins: Vec<Pin>) -> anyhow::Result<()> {
+    let credential = Credential::new(pins, Token::generate(rand::random()).to_bytes());
+    ringkv_files::create_new(path, credential.expose() + "\n")
+        .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -56,7 +56,7 @@ impl Demo {
             Action::Add => (self.processes().add()?, None),
             Action::Heal => (self.processes().heal()?, None),
         };
-        self.record(&done, node.and_then(|node| Some(self.processes().member(node).ok()?.0)));
+        self.record(&done, node.and_then(|node| self.processes().member(node).ok()));
         Ok(done)
     }
 
@@ -74,8 +74,8 @@ impl Demo {
         Ok(done)
     }
 
-    async fn drain(&self, node: &str) -> anyhow::Result<Done> {
-        let (id, name) = self.processes().member(node)?;
+    async fn drain(&self, name: &str) -> anyhow::Result<Done> {
+        let id = self.processes().member(name)?;
         let is_draining = self.survey().map.node(id).is_some_and(|node| node.state == NodeState::Draining);
         // The node is recorded first, because a command with an unknown outcome may still start the drain.
         let is_new = self.processes().draining.insert(id);

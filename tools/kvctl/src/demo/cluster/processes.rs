@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use ringkv_admin::{Survey, health};
 use ringkv_testbed::{Cluster, Node, Relays, SpawnOptions};
 use ringkv_wire::address::Address;
@@ -161,23 +161,20 @@ impl Processes {
         nodes.iter().find(|node| node.name == text).with_context(unknown)
     }
 
-    /// Returns the ID and the name of the node `text`, which must have joined.
-    pub fn member(&self, text: &str) -> anyhow::Result<(NodeId, String)> {
-        let node = self.find(text)?;
-        let id = self.id(node).with_context(|| format!("{} has not joined yet. Try again once it has.", node.name))?;
-        Ok((id, node.name.clone()))
+    /// Returns the ID of the node `name`, which must have joined.
+    pub fn member(&self, name: &str) -> anyhow::Result<NodeId> {
+        self.id(self.find(name)?).with_context(|| format!("{name} has not joined yet. Try again once it has."))
     }
 
-    /// Returns the number, the PID and the name of the node `text`, which must not be stopped.
-    fn started(&self, text: &str) -> anyhow::Result<(u32, u32, String)> {
-        let node = self.find(text)?;
-        let pid = node.pid().with_context(|| format!("{} is stopped. Restart it first.", node.name))?;
-        Ok((node.number, pid, node.name.clone()))
+    /// Returns the node `name`, which must have a process, and the ID of that process.
+    fn started(&self, name: &str) -> anyhow::Result<(&Node, u32)> {
+        let node = self.find(name)?;
+        Ok((node, node.pid().with_context(|| format!("{name} is stopped. Restart it first."))?))
     }
 
-    pub fn kill(&mut self, text: &str) -> anyhow::Result<Done> {
-        let (number, pid, name) = self.started(text)?;
-        self.cluster.kill(number);
+    pub fn kill(&mut self, name: &str) -> anyhow::Result<Done> {
+        let (node, pid) = self.started(name)?;
+        self.cluster.kill(node.number);
         Ok(Done::new(format!("Killed {name}."), format!("kill -9 {pid}")))
     }
 
@@ -186,20 +183,17 @@ impl Processes {
         self.cluster.destroy(self.find(text)?.number)
     }
 
-    pub fn restart(&mut self, text: &str) -> anyhow::Result<Done> {
-        let node = self.find(text)?;
-        let number = node.number;
-        let name = node.name.clone();
+    pub fn restart(&mut self, name: &str) -> anyhow::Result<Done> {
+        let node = self.find(name)?;
         ensure!(node.pid().is_none(), "{name} is {}. Only a stopped node can be restarted.", state(node));
         ensure!(!self.is_stopped, "The demo has ended.");
-        self.cluster.start(number)?;
-        Ok(Done::new(format!("Restarted {name} with its data."), self.start_command(self.find(text)?)))
+        self.cluster.start(node.number)?;
+        Ok(Done::new(format!("Restarted {name} with its data."), self.start_command(self.find(name)?)))
     }
 
     /// Pauses or resumes a node.
-    pub fn set_paused(&self, text: &str, is_paused: bool) -> anyhow::Result<Done> {
-        let (_, pid, name) = self.started(text)?;
-        let node = self.find(text)?;
+    pub fn set_paused(&self, name: &str, is_paused: bool) -> anyhow::Result<Done> {
+        let (node, pid) = self.started(name)?;
         ensure!(node.is_paused() != is_paused, "{name} is already {}.", state(node));
         let (signal, flag, verb) =
             if is_paused { (Signal::STOP, "STOP", "Paused") } else { (Signal::CONT, "CONT", "Resumed") };
@@ -231,15 +225,14 @@ impl Processes {
     }
 
     /// Cuts a node off from all others, or reconnects it.
-    pub fn set_isolated(&self, text: &str, is_isolated: bool) -> anyhow::Result<Done> {
-        let (id, name) = self.member(text)?;
-        let was_isolated = |id| self.relays.is_isolated(id);
+    pub fn set_isolated(&self, name: &str, is_isolated: bool) -> anyhow::Result<Done> {
+        let id = self.member(name)?;
+        let was_isolated = self.relays.is_isolated(id);
         if is_isolated {
-            ensure!(!was_isolated(id), "{name} is already isolated.");
+            ensure!(!was_isolated, "{name} is already isolated.");
             let command = self.change_links(Some(id), |relays| relays.isolate(id));
             return Ok(Done::new(format!("Cut {name} off from the other nodes. Clients still reach it."), command));
         }
-        let was_isolated = was_isolated(id);
         let command = self.change_links(Some(id), |relays| relays.rejoin(id));
         ensure!(was_isolated || !command.is_empty(), "{name} is not isolated.");
         Ok(Done::new(format!("Reconnected {name} to all nodes that are not isolated."), command))
@@ -247,15 +240,13 @@ impl Processes {
 
     /// Cuts or restores the link between two nodes.
     pub fn set_cut(&self, node: &str, peer: &str, is_cut: bool) -> anyhow::Result<Done> {
-        let (a, a_name) = self.member(node)?;
-        let (b, b_name) = self.member(peer)?;
+        let a = self.member(node)?;
+        let b = self.member(peer)?;
         ensure!(a != b, "A link needs two different nodes.");
         let command = self.change_links(Some(a), |relays| if is_cut { relays.cut(a, b) } else { relays.restore(a, b) });
         let (verb, state) = if is_cut { ("Cut", "cut") } else { ("Restored", "intact") };
-        if command.is_empty() {
-            bail!("The link between {a_name} and {b_name} is already {state}.");
-        }
-        Ok(Done::new(format!("{verb} the link between {a_name} and {b_name}."), command))
+        ensure!(!command.is_empty(), "The link between {node} and {peer} is already {state}.");
+        Ok(Done::new(format!("{verb} the link between {node} and {peer}."), command))
     }
 
     /// Restores all links, and resumes or restarts all nodes.

@@ -9,7 +9,7 @@ use ringkv::eventual::{Context, Resolve};
 use ringkv::internal::Detail;
 use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::request::{Operations, Update};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::limits::OPERATIONS_MAX;
 use ringkv_wire::status::Status;
 
@@ -62,15 +62,15 @@ impl Console<'_> {
             None => {
                 let Some((store, reply)) = self.route(&read).await else { return Ok(()) };
                 if request.op == Op::Get {
-                    self.explain_get(store, &reply, resolve).await;
+                    self.explain_get(store.node, &reply, resolve).await;
                     return Ok(());
                 }
-                self.removals(store, &reply, resolve, context)?
+                self.removals(store.node, &reply, resolve, context)?
             }
         };
         let call = Call::Eventual(Operations::Update(updates.into_iter().map(|u| (key.clone(), u)).collect()), w);
         if let Some((store, reply)) = self.route(&call).await {
-            self.explain_update(store, &reply).await;
+            self.explain_update(store.node, &reply).await;
         }
         Ok(())
     }
@@ -98,15 +98,14 @@ impl Console<'_> {
     /// Returns the updates that delete what a read has returned, or in a set the element that the request names.
     fn removals(
         &mut self,
-        store: StoreId,
+        node: NodeId,
         read: &Reply,
         resolve: Resolve,
         context: Option<Context>,
     ) -> anyhow::Result<Vec<Update>> {
-        let node = store.node;
         let found = values(read.object.as_ref());
         let text = format!("A delete removes only what a read has seen. {node} reads {}.", count(found.len(), "value"));
-        self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
+        self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(node), text);
         let context = context.unwrap_or_else(|| self.context_of(read));
         let element = self.request.value();
         if resolve == Resolve::Siblings {
@@ -117,11 +116,10 @@ impl Console<'_> {
         Ok(elements.into_iter().map(|element| Update::Remove(element, context.clone())).collect())
     }
 
-    async fn explain_get(&mut self, store: StoreId, reply: &Reply, resolve: Resolve) {
-        let node = store.node;
+    async fn explain_get(&mut self, node: NodeId, reply: &Reply, resolve: Resolve) {
         let replicas = count(reply.copies.into(), "replica");
         let text = format!("{node} coordinates the read, and merges {replicas} (R = {}).", reply.quorum);
-        self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
+        self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(node), text);
         let found = values(reply.object.as_ref());
         self.inspect(|object| match values(object) {
             held if held == found => (State::Ok, "agrees with the result".to_owned()),
@@ -143,15 +141,14 @@ impl Console<'_> {
             (1, _) => "Found the value.".to_owned(),
             (all, _) => format!("Found {all} siblings. A put with the context of this read replaces them."),
         };
-        self.finish(true, Some(store.node), message + &reply.expiry_text());
+        self.finish(true, Some(node), message + &reply.expiry_text());
     }
 
-    async fn explain_update(&mut self, store: StoreId, reply: &Reply) {
-        let node = store.node;
+    async fn explain_update(&mut self, node: NodeId, reply: &Reply) {
         let nodes = count(reply.copies.into(), "node");
         let w = reply.quorum;
         let text = format!("{node} coordinates the write, and waits for W = {w}.");
-        self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
+        self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(node), text);
         let is_delete = self.request.op == Op::Delete;
         let holders = self.inspect(|object| match object.zip(reply.dot) {
             Some((object, dot)) if object.clock.covers(dot) => (State::Ok, "has the write".to_owned()),
@@ -167,7 +164,7 @@ impl Console<'_> {
             true => format!("Stored on {nodes} when the coordinator replied.{hints}"),
             false => format!("Stored on only {nodes}, but W is {w}. The write spreads later, so do not repeat it."),
         };
-        self.finish(is_complete, Some(store.node), message);
+        self.finish(is_complete, Some(node), message);
     }
 
     /// Asks each replica what it holds now, and adds the step that `judge` describes. Returns the number that are ok.

@@ -1,6 +1,5 @@
 //! The body of a console request, and the kvctl command that does the same.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -152,12 +151,8 @@ fn quote(bytes: &[u8]) -> String {
 
 /// Writes each quote, backslash and byte outside printable ASCII as `\xNN`.
 fn escape(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for &byte in bytes {
-        let is_plain = matches!(byte, b' '..=b'~') && !b"'\\".contains(&byte);
-        let _never_fails = if is_plain { text.write_char(byte.into()) } else { write!(text, "\\x{byte:02x}") };
-    }
-    text
+    let is_plain = |byte| matches!(byte, b' '..=b'~') && !b"'\\".contains(&byte);
+    bytes.iter().map(|&byte| if is_plain(byte) { char::from(byte).into() } else { format!("\\x{byte:02x}") }).collect()
 }
 
 #[cfg(test)]

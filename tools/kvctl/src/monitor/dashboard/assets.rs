@@ -1,42 +1,43 @@
 //! The files of the page, embedded in the binary.
 
-macro_rules! asset {
-    ($name:literal) => {
-        ($name, include_bytes!(concat!("../../../page/", $name)))
+/// Pairs each file name with the content of that file.
+macro_rules! embed {
+    ($($name:literal,)*) => {
+        &[$(($name, include_bytes!(concat!("../../../page/", $name)))),*]
     };
 }
 
 /// The name and content of every file in `tools/kvctl/page`.
-const ASSETS: &[(&str, &[u8])] = &[
-    asset!("css/base.css"),
-    asset!("css/controls.css"),
-    asset!("css/layout.css"),
-    asset!("css/panels.css"),
-    asset!("css/ring.css"),
-    asset!("icon.svg"),
-    asset!("index.html"),
-    asset!("js/api.js"),
-    asset!("js/app.js"),
-    asset!("js/dom.js"),
-    asset!("js/format.js"),
-    asset!("js/main.js"),
-    asset!("js/model.js"),
-    asset!("js/panels/charts.js"),
-    asset!("js/panels/console.js"),
-    asset!("js/panels/lists.js"),
-    asset!("js/panels/network.js"),
-    asset!("js/panels/nodes.js"),
-    asset!("js/panels/racks.js"),
-    asset!("js/panels/result.js"),
-    asset!("js/panels/scenarios.js"),
-    asset!("js/panels/shards.js"),
-    asset!("js/panels/summary.js"),
-    asset!("js/ring/bands.js"),
-    asset!("js/ring/details.js"),
-    asset!("js/ring/geometry.js"),
-    asset!("js/ring/path.js"),
-    asset!("js/ring/ring.js"),
-    asset!("js/widgets.js"),
+const ASSETS: &[(&str, &[u8])] = embed![
+    "css/base.css",
+    "css/controls.css",
+    "css/layout.css",
+    "css/panels.css",
+    "css/ring.css",
+    "icon.svg",
+    "index.html",
+    "js/api.js",
+    "js/app.js",
+    "js/dom.js",
+    "js/format.js",
+    "js/main.js",
+    "js/model.js",
+    "js/panels/charts.js",
+    "js/panels/console.js",
+    "js/panels/lists.js",
+    "js/panels/network.js",
+    "js/panels/nodes.js",
+    "js/panels/racks.js",
+    "js/panels/result.js",
+    "js/panels/scenarios.js",
+    "js/panels/shards.js",
+    "js/panels/summary.js",
+    "js/ring/bands.js",
+    "js/ring/details.js",
+    "js/ring/geometry.js",
+    "js/ring/path.js",
+    "js/ring/ring.js",
+    "js/widgets.js",
 ];
 
 /// Returns the content type and the content of the file at the URL path `path`.

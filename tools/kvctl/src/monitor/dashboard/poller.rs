@@ -135,7 +135,6 @@ impl Shared {
 pub struct Poller {
     settings: Settings,
     shared: Arc<Shared>,
-    dialer: Dialer,
     links: BTreeMap<StoreId, Link>,
     replies: (mpsc::Sender<Reply>, mpsc::Receiver<Reply>),
     /// The running requests for a map, each with the address that it asks.
@@ -153,7 +152,6 @@ pub struct Poller {
 impl Poller {
     pub fn new(settings: Settings, shared: Arc<Shared>) -> Poller {
         Poller {
-            dialer: settings.dialer.clone(),
             settings,
             shared,
             links: BTreeMap::new(),
@@ -250,7 +248,7 @@ impl Poller {
                 vec![(dialer, target.address.clone(), Some((target.cluster, target.store)))]
             }
             None if model.is_reachable() || self.links.values().any(|link| link.is_new) => return,
-            None => self.settings.seeds.iter().map(|seed| (&self.dialer, seed.clone(), None)).collect(),
+            None => self.settings.seeds.iter().map(|seed| (&self.settings.dialer, seed.clone(), None)).collect(),
         };
         for (dialer, from, store) in sources {
             let dialer = dialer.clone();
@@ -289,7 +287,7 @@ impl Poller {
         let limit = self.request_timeout();
         for target in map.stores().filter_map(target) {
             let store = target.store;
-            let dialer = || self.dialer.toward(map, store.node, &self.settings.seeds);
+            let dialer = || self.settings.dialer.toward(map, store.node, &self.settings.seeds);
             self.links.entry(store).or_insert_with(|| Link::spawn(target, &dialer(), limit, &self.replies.0));
         }
         drop(model);

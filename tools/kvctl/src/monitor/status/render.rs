@@ -163,9 +163,7 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
     for shard in &health.shards {
         for replica in &shard.replicas {
             let store = totals.entry(replica.store).or_default();
-            store.replicas += 1;
-            store.leaders += usize::from(shard.leader == Some(replica.store));
-            store.lag_entries_max = store.lag_entries_max.max(replica.lag_entries);
+            store.add_replica(shard, replica);
             store.problems.extend(replica.problem);
         }
     }
@@ -197,8 +195,7 @@ pub fn shards_table(health: &Health, replies: &Replies) -> Table {
     for shard in health.groups().filter(|shard| !shard.is_eventual) {
         let name = shard.id.to_string();
         for replica in &shard.replicas {
-            let store = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok());
-            let status = store.and_then(|store| store.shard(shard.id));
+            let status = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok()?.shard(shard.id));
             let mut row = vec![name.clone(), state_label(shard.state).to_owned(), replica.store.to_string()];
             row.extend([cell(move_label(replica.role)), cell(status.map(|status| &status.role))]);
             let numbers = status.map(|s| [s.term, s.compacted_index, s.applied, s.commit, s.last].map(Some));
@@ -214,43 +211,35 @@ pub fn shards_table(health: &Health, replies: &Replies) -> Table {
 /// Returns the storage engine's statistics, plus the derived read, write and space amplification.
 pub fn engine(status: &StoreStatus) -> BTreeMap<String, String> {
     let numbers = &status.engine;
-    let ratio = |of: u64, by: u64| format!("{:.2}", of as f64 / by.max(1) as f64);
     let number = |name: &str| numbers.get(name).copied().unwrap_or_default();
     let written = number("flushed_bytes") + number("compacted_bytes");
     let mut all: BTreeMap<String, String> = numbers.iter().map(|(name, n)| (name.clone(), n.to_string())).collect();
-    let derived = [
-        ("read amplification (sorted runs)", number("runs_max").to_string(), true),
-        (
-            "space amplification",
-            ratio(number("table_bytes"), number("last_level_bytes")),
-            number("last_level_bytes") > 0,
-        ),
-        ("write amplification", ratio(written, number("flushed_bytes")), number("flushed_bytes") > 0),
+    all.insert("read amplification (sorted runs)".to_owned(), number("runs_max").to_string());
+    let amplifications = [
+        ("space amplification", number("table_bytes"), number("last_level_bytes")),
+        ("write amplification", written, number("flushed_bytes")),
     ];
-    all.extend(derived.into_iter().filter(|(_, _, known)| *known).map(|(name, value, _)| (name.to_owned(), value)));
+    for (name, bytes, base) in amplifications {
+        if base > 0 {
+            all.insert(name.to_owned(), format!("{:.2}", bytes as f64 / base as f64));
+        }
+    }
     all.insert("memory_budget_bytes".to_owned(), status.memory_budget_bytes.to_string());
     all
 }
 
-/// Builds a table of the stores' counters.
-pub fn counters_table(replies: &Replies) -> Table {
-    let stringify = |(name, n): (&String, &u64)| (name.clone(), n.to_string());
-    metrics_table(replies, "counter", |status| status.counters.iter().map(stringify).collect())
-}
-
 /// Builds a table with one row per metric and one column per store.
-pub fn metrics_table(
+pub fn metrics_table<T: ToString>(
     replies: &Replies,
     title: &str,
-    metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
+    metrics: impl Fn(&StoreStatus) -> BTreeMap<String, T>,
 ) -> Table {
     let stores: Vec<&StoreStatus> = replies.values().flatten().collect();
     let mut table =
         table(std::iter::once(title.to_owned()).chain(stores.iter().map(|status| status.store.to_string())));
-    let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
-    let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
-    for name in names {
-        let row: Vec<String> = columns.iter().map(|metrics| metrics.get(name).cloned().unwrap_or_default()).collect();
+    let columns: Vec<_> = stores.into_iter().map(metrics).collect();
+    for name in BTreeSet::from_iter(columns.iter().flat_map(BTreeMap::keys)) {
+        let row = columns.iter().map(|metrics| metrics.get(name).map(T::to_string).unwrap_or_default());
         table.add_row(std::iter::once(name.clone()).chain(row));
     }
     table

@@ -9,7 +9,7 @@ use ringkv_admin::NodeId;
 use super::report::{self, Summary};
 use crate::cli::times::parse_duration;
 use crate::cluster_args::ClusterArgs;
-use crate::output::{count, names, print_result, progress_bar};
+use crate::output::{count, names, print_result, spinner};
 
 /// The arguments of `kvctl recover online`.
 #[derive(Debug, Args)]
@@ -31,8 +31,7 @@ pub struct OnlineArgs {
 pub async fn run(args: OnlineArgs) -> anyhow::Result<ExitCode> {
     let mut admin = args.cluster.connect().await?;
     let lost: Vec<NodeId> = args.nodes.iter().map(|name| admin.node(name).map(|it| it.id)).collect::<Result<_, _>>()?;
-    let bar = progress_bar(None, "{spinner} {msg}");
-    bar.enable_steady_tick(Duration::from_millis(100));
+    let bar = spinner("{spinner} {msg}");
     bar.set_message("asking the surviving replicas");
     let plan = admin.plan_recovery(&lost).await?;
     let map = admin.map.clone();

@@ -65,9 +65,7 @@ impl SecurityArgs {
         // The credential is durable before the cluster exists, so that no failure leaves a cluster without it.
         let is_new = !path.exists();
         if is_new {
-            let credential = Credential::new(identity.pins.to_vec(), Token::generate(rand::random()).to_bytes());
-            ringkv_files::create_new(path, credential.expose() + "\n")
-                .with_context(|| format!("cannot write {}", path.display()))?;
+            super::create_credential(path, identity.pins.to_vec())?;
         }
         let credential = Credential::from_file(path)?;
         if verify_node(&identity.key.cert, credential.pins(), UnixTime::now()).is_err() {

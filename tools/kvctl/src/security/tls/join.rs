@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::select_ok;
 use ringkv::Credential;
-use ringkv_admin::Admin;
 use ringkv_admin::wait::repeat;
+use ringkv_admin::{Admin, Builder};
+use ringkv_net::Dialer;
 use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken};
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, Token};
@@ -95,7 +96,8 @@ pub async fn hand_over(args: &ClusterArgs, data_dir: &Path) -> anyhow::Result<Ex
     let token: JoinToken = line.parse()?;
     // The node would only log a refusal, where the user does not look.
     if !token.seeds.is_empty() {
-        let greetings = token.seeds.iter().map(|seed| Box::pin(greet(&token.credential, seed)));
+        let greetings =
+            token.seeds.iter().map(|seed| Box::pin(greet(Dialer::new(Builder::DIAL_TIMEOUT), &token.credential, seed)));
         let ((_, reply), _) =
             select_ok(greetings).await.map_err(|e| anyhow!("cannot reach the token's cluster: {e}"))?;
         if reply.status.is_denial() {

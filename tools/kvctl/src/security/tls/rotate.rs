@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{connect, current_pins};
 use crate::cli::times::parse_duration;
-use crate::output::{names, print_result, progress_bar};
+use crate::output::{names, print_result, spinner};
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
 #[derive(Debug, clap::Args)]
@@ -103,8 +103,7 @@ pub async fn evict(args: &ClusterArgs, options: &EvictArgs) -> anyhow::Result<Ex
 
 /// Returns the names of the nodes that lack the secrets that were requested in `epoch`, after up to `timeout`.
 async fn await_nodes(admin: &Admin, epoch: u64, timeout: Duration) -> Vec<String> {
-    let bar = progress_bar(None, "{spinner} waiting until all nodes have the new map and keys");
-    bar.enable_steady_tick(Duration::from_millis(100));
+    let _spinner = spinner("{spinner} waiting until all nodes have the new map and keys");
     admin.await_new_secrets(epoch, timeout).await.iter().map(NodeInfo::label).collect()
 }
 

@@ -98,31 +98,19 @@ impl FailoverTimes {
 impl Summary {
     /// Returns whether no data was lost and the cluster recovered.
     pub fn passed(&self) -> bool {
-        let nothing_wrong = self.error_counts().iter().all(|(count, _)| *count == 0);
-        let healed = self.failover_ms.unrecovered.is_empty() && self.unclean_exits.is_empty();
-        nothing_wrong && healed && self.key.as_deref() == Some("10")
+        self.problems().is_empty()
     }
 
-    /// Returns the counts that must be zero, each with its description.
-    fn error_counts(&self) -> [(u64, &'static str); 4] {
-        [
+    /// Describes each check that has failed.
+    fn problems(&self) -> Vec<String> {
+        let counts = [
             (self.lost, "acknowledged keys were LOST"),
             (self.input_mismatches, "keys did not read back as they were written"),
             (self.rejected_applied, "rejected writes took effect"),
             (self.stale_reads, "reads were stale"),
-        ]
-    }
-
-    /// Returns the final pass or fail line.
-    pub fn verdict(&self) -> String {
-        let seconds = self.seconds;
-        if self.passed() {
-            let acknowledged = HumanCount(self.acknowledged);
-            return format!("{acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
-        }
-        let mut problems = Vec::new();
-        problems.extend(
-            self.error_counts().iter().filter(|(count, _)| *count > 0).map(|(count, label)| format!("{count} {label}")),
+        ];
+        let mut problems = Vec::from_iter(
+            counts.iter().filter(|(count, _)| *count > 0).map(|(count, label)| format!("{count} {label}")),
         );
         if !self.failover_ms.unrecovered.is_empty() {
             problems.push(format!("no new leader for {}", self.failover_ms.unrecovered.join(", ")));
@@ -133,7 +121,17 @@ impl Summary {
         if !self.unclean_exits.is_empty() {
             problems.push(format!("the nodes on ports {:?} did not exit cleanly", self.unclean_exits));
         }
-        format!("FAILED: {}. Total time: {seconds:.1} s.", problems.join("; "))
+        problems
+    }
+
+    /// Returns the final pass or fail line.
+    pub fn verdict(&self) -> String {
+        let seconds = self.seconds;
+        if self.passed() {
+            let acknowledged = HumanCount(self.acknowledged);
+            return format!("{acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
+        }
+        format!("FAILED: {}. Total time: {seconds:.1} s.", self.problems().join("; "))
     }
 }
 
