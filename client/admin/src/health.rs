@@ -11,7 +11,7 @@ mod conditions;
 mod disks;
 pub(crate) mod eventual;
 mod locks;
-mod notes;
+pub(crate) mod notes;
 mod partitions;
 mod reach;
 mod stores;

@@ -46,6 +46,8 @@ pub struct Options {
     /// Whether nodes that do not answer may restart although shards are unavailable. The caller must know that they are
     /// down: beyond a network partition, they may be the majority that still serves.
     pub assumes_down: bool,
+    /// Whether a node may restart although shards [need all of their replicas](crate::stop::Answer::allow_outage).
+    pub allows_outage: bool,
 }
 
 impl Default for Options {
@@ -55,6 +57,7 @@ impl Default for Options {
             timeout: Duration::from_secs(600),
             settle: Duration::from_secs(10),
             assumes_down: false,
+            allows_outage: false,
         }
     }
 }
@@ -145,12 +148,15 @@ impl Restart {
         // `None` sorts first, and stands for a node that does not answer.
         let rank = |step: &&Vec<NodeId>| (!step.iter().any(|id| down.contains(id)), step.iter().map(start_ms).min());
         let mut ids = self.steps.iter().min_by_key(rank).expect("the caller has a step left").clone();
-        let mut risks = survey.can_stop(&ids)?.risks;
+        let mut answer = survey.can_stop(&ids)?;
+        if self.options.allows_outage {
+            answer.allow_outage();
+        }
         // A node that is down serves nothing, and its restart may be the only way to end an outage.
-        if !risks.is_empty() && ids.iter().any(|id| down.contains(id)) {
+        if !answer.is_yes() && ids.iter().any(|id| down.contains(id)) {
             ids.retain(|id| down.contains(id));
             // The minority side of a partition looks the same as an outage.
-            let is_outage = risks.iter().any(|risk| risk.danger == Danger::AlreadyUnavailable);
+            let is_outage = answer.risks.iter().any(|risk| risk.danger == Danger::AlreadyUnavailable);
             if is_outage && !self.options.assumes_down {
                 let silent = names(down.iter().filter_map(|&id| survey.map.node(id)).map(NodeInfo::label));
                 return Ok(Step::Pending(format!(
@@ -158,22 +164,19 @@ impl Restart {
                      rule that out, and add --assume-down"
                 )));
             }
-            risks.clear();
+            answer.risks.clear();
         }
         let members = || ids.iter().filter_map(|&id| survey.map.node(id));
-        if let Some(risk) = risks.iter().min_by_key(|risk| !risk.is_lasting()) {
-            let reason = format!("{} cannot stop: {risk}", names(members().map(NodeInfo::label)));
-            return match risk.is_lasting() {
-                true => Err(AdminError::Refused(format!("{reason} {}", risk.remedy)).into()),
-                false => Ok(Step::Pending(reason)),
-            };
+        let explain = |reason| format!("{} cannot stop: {reason}", names(members().map(NodeInfo::label)));
+        if let Some(reason) = answer.obstacle().map_err(|error| AdminError::Refused(explain(error.to_string())))? {
+            return Ok(Step::Pending(explain(reason)));
         }
         let is_new = |node: &&NodeInfo| Process::of(survey, node).is_some_and(|it| it.uptime < self.options.settle);
         if let Some(new) = survey.map.nodes.iter().filter(|node| !ids.contains(&node.id)).find(is_new) {
             return Ok(Step::Pending(format!("{} has only just started", new.label())));
         }
         let nodes = members().map(|node| (node.clone(), highest_boot(survey, node.id))).collect();
-        Ok(Step::Done(Next { nodes }))
+        Ok(Step::Done(Next { nodes, outages: answer.outages }))
     }
 
     /// Tells whether the nodes of `next` have returned. The result then has the boot counts of all running nodes.
@@ -224,6 +227,8 @@ impl Restart {
 struct Next {
     /// The nodes, each with its boot count.
     nodes: Vec<(NodeInfo, u32)>,
+    /// The outages that the caller has allowed.
+    outages: Vec<String>,
 }
 
 impl Next {

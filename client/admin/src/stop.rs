@@ -3,6 +3,9 @@
 //! The question is stricter than that of [`crate::health`]. A replica counts only if its own report
 //! and that of its leader both show that it can serve without the stopped nodes. Whatever is unknown counts against the
 //! stop.
+//!
+//! A shard that needs all of its replicas cannot outlast the stop of any. The operator may accept that outage with
+//! [`Answer::allow_outage`], but no outage that waiting or stopping fewer nodes would avoid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,12 +26,14 @@ use crate::{AdminError, NoStatus, NodeId, ShardId, StoreId, Survey};
 const LAG_ENTRIES_MAX: u64 = 16;
 
 const WAIT: &str = "Ask again when the cluster has recovered. `--wait 5m` does that for you.";
-const STOP_FEWER: &str = "Stop fewer nodes at a time.";
-const ADD_REPLICAS: &str = "Only 3 or more replicas tolerate a stop. Add nodes if there are fewer than 3, and run \
-    `kvctl keyspace alter NAME --replicas 3`. With spare nodes, `kvctl node drain` also frees a node.";
-const LOWER_QUORUM: &str = "Lower R and W with `kvctl keyspace alter NAME -r N -w N`, add replicas, or drain the node.";
+const STOP_FEWER: &str = "Stop fewer nodes at a time, for example without --by-rack.";
+const WAIT_OR_ALLOW: &str = "Ask again when the shard has recovered, or accept its outage with --allow-outage.";
+const ADD_REPLICAS: &str = "Accept this outage with --allow-outage. To avoid it, add nodes if there are fewer than 3, \
+    and run `kvctl keyspace alter NAME --replicas 3 --whole-pool`.";
+const LOWER_QUORUM: &str = "Accept this outage with --allow-outage. To avoid it, set R and W below the replica count \
+    with `kvctl keyspace alter NAME -r majority -w majority`.";
 const SAME_RELEASE: &str = "Use the kvctl or the library of that node's release.";
-const FINISH_MOVE: &str = "Wait for `kvctl moves`, and ask again.";
+const FINISH_MOVE: &str = "Wait for `kvctl moves`, which also says why a move is stuck, and ask again.";
 
 /// The kind of a risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -95,19 +100,40 @@ impl fmt::Display for Risk {
 }
 
 /// The result of [`Survey::can_stop`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[must_use = "the answer may be no"]
 pub struct Answer {
     /// The reasons why the nodes must not stop now, in the order of [`Danger`].
     pub risks: Vec<Risk>,
     /// The warnings that do not change the answer, such as undelivered hints.
     pub notes: Vec<String>,
+    /// The descriptions of the risks that [`Answer::allow_outage`] has accepted.
+    pub outages: Vec<String>,
 }
 
 impl Answer {
     /// Returns whether the nodes can stop, because there is no risk.
     pub fn is_yes(&self) -> bool {
         self.risks.is_empty()
+    }
+
+    /// Accepts the outage of the shards that need all of their replicas: those with 1 replica, Raft groups with 2, and
+    /// eventual shards whose R or W is their replica count. Their risks become `outages`, and all others remain.
+    pub fn allow_outage(&mut self) {
+        let is_unavoidable = |risk: &mut Risk| [WAIT_OR_ALLOW, ADD_REPLICAS, LOWER_QUORUM].contains(&risk.remedy);
+        self.outages.extend(self.risks.extract_if(.., is_unavoidable).map(|risk| risk.description));
+    }
+
+    /// Returns the reason to wait, or `None` if the nodes can stop. It names any remedy other than waiting.
+    ///
+    /// # Errors
+    /// [`AdminError::Refused`], with the remedy, if a risk [is lasting](Risk::is_lasting).
+    pub fn obstacle(&self) -> Result<Option<String>, AdminError> {
+        let describe = |risk: &Risk| format!("{risk} {}", risk.remedy);
+        match self.risks.iter().find(|risk| risk.is_lasting()) {
+            Some(risk) => Err(AdminError::Refused(describe(risk))),
+            None => Ok(self.risks.first().map(|it| if it.remedy == WAIT { it.to_string() } else { describe(it) })),
+        }
     }
 }
 
@@ -149,7 +175,7 @@ fn assess(survey: &Survey, stopping: &BTreeSet<NodeId>) -> Answer {
     if let Some(description) = survey.describe_unknown() {
         let (shards, not_counted) = Default::default();
         let risk = Risk { danger: Danger::OutOfReach, description, remedy: REACH_REMEDY, shards, not_counted };
-        return Answer { risks: vec![risk], notes: Vec::new() };
+        return Answer { risks: vec![risk], ..Answer::default() };
     }
     let problems = [Cause::Disconnected, Cause::StaleLeader].map(|cause| survey.health.problems.get(&cause));
     let cut_off = problems.into_iter().flatten().flat_map(|problem| &problem.stores).map(|store| store.node).collect();
@@ -170,7 +196,7 @@ fn assess(survey: &Survey, stopping: &BTreeSet<NodeId>) -> Answer {
     }
     risks.extend(unknowns(survey));
     risks.sort_by_key(|risk| risk.danger);
-    Answer { notes: stop.notes(risks.is_empty()), risks }
+    Answer { notes: stop.notes(risks.is_empty()), risks, outages: Vec::new() }
 }
 
 /// Returns the reasons why the survey is no basis for an answer.
@@ -248,7 +274,10 @@ impl Stop<'_> {
         if shard.state > ShardState::UnderReplicated {
             let problems = shard.replicas.iter().filter_map(|replica| Some((replica.problem?, replica.store)));
             let description = format!("{subject} is unavailable or refuses writes even now; see `kvctl status`.");
-            return risk(Danger::AlreadyUnavailable, description, WAIT, problems.collect());
+            // One of 2 eventual replicas may still serve the requests whose R or W is 1.
+            let has_spare = shard.replicas.len() > if shard.is_eventual { 1 } else { 2 };
+            let remedy = if has_spare { WAIT } else { WAIT_OR_ALLOW };
+            return risk(Danger::AlreadyUnavailable, description, remedy, problems.collect());
         }
         if !shard.replicas.iter().any(|replica| self.stops(replica)) {
             return None;
@@ -260,7 +289,8 @@ impl Stop<'_> {
         let pool = self.survey.map.eventual_pool(shard.id);
         let quorums = pool.map_or_else(|| self.raft_quorums(shard), |pool| vec![self.eventual_quorum(shard, pool)]);
         quorums.into_iter().find_map(|Quorum { members, size, needed }| {
-            let stopped = members.iter().filter(|replica| self.stops(replica)).count();
+            // A node that shuts down by itself is left out, because it may return.
+            let stopped = members.iter().filter(|replica| self.stopping.contains(&replica.store.node)).count();
             let remaining = || members.iter().filter(|replica| !self.stops(replica));
             let not_counted: Vec<_> = remaining().filter_map(|r| Some((self.problem(shard, r)?, r.store))).collect();
             let left = remaining().count() - not_counted.len();
@@ -269,8 +299,10 @@ impl Stop<'_> {
             }
             let remedy = match size.saturating_sub(stopped) {
                 at_best if at_best >= needed => WAIT,
-                _ if size > needed => STOP_FEWER,
-                _ if shard.replicas.iter().any(|replica| replica.role != ReplicaRole::Staying) => FINISH_MOVE,
+                _ if stopped > 1 => STOP_FEWER,
+                _ if self.awaits_move(shard, size) => FINISH_MOVE,
+                // With the other replicas, a request with a lower R or W would outlast the stop.
+                at_best if left < at_best => WAIT,
                 _ if shard.is_eventual && size > 2 => LOWER_QUORUM,
                 _ => ADD_REPLICAS,
             };
@@ -287,6 +319,13 @@ impl Stop<'_> {
             };
             risk(danger, description, remedy, not_counted)
         })
+    }
+
+    /// Returns whether a move of `shard` is running, or is due because its `size` is below what its pool wants.
+    fn awaits_move(&self, shard: &ShardHealth, size: usize) -> bool {
+        let map = &self.survey.map;
+        let is_short = map.pool(shard.id.pool()).is_some_and(|pool| size < map.wanted_replicas(pool).into());
+        is_short || shard.replicas.iter().any(|replica| replica.role != ReplicaRole::Staying)
     }
 
     fn keyspaces(&self, shard: &ShardHealth) -> String {

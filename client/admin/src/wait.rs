@@ -210,9 +210,10 @@ impl Admin {
         Wait::new(timeout).run(&mut Surveyed { admin: self, obstacle }).await
     }
 
-    /// Waits for a survey in which `nodes` [can stop](Survey::can_stop), and returns it. An unknown node is refused.
+    /// Waits for a survey in which `nodes` [can stop](Survey::can_stop), and returns it. An unknown node is refused,
+    /// and so is a stop for which waiting [does not help](crate::stop::Risk::is_lasting).
     pub async fn wait_until_can_stop(&mut self, nodes: &[NodeId], timeout: Duration) -> Result<Survey, WaitError> {
-        let obstacle = |survey: &Survey| Ok(survey.can_stop(nodes)?.risks.first().map(ToString::to_string));
+        let obstacle = |survey: &Survey| survey.can_stop(nodes)?.obstacle();
         Wait::new(timeout).run(&mut Surveyed { admin: self, obstacle }).await
     }
 

@@ -6,17 +6,22 @@ use ringkv_wire::ring::topology::{META_POOL, NodeState};
 
 use super::finding::Reporter;
 use super::finding::Severity::{Note, Warning};
+use crate::health::notes::{PAIR_REMEDY, is_pair};
 use crate::text::count;
 use crate::{ClusterMap, StoreId};
 
 /// Above this many replicas, a store spends a noticeable part of its core on heartbeats and small batches.
 const STORE_REPLICAS_ADVISED_MAX: usize = 64;
 
-/// Reports pools that leave stores without a replica, and stores with too many replicas.
+/// Reports pools that have 2 replicas or leave stores without one, and stores with too many replicas.
 pub fn check(map: &ClusterMap, mut out: Reporter<'_>) {
     let active = map.nodes.iter().filter(|node| node.state == NodeState::Active);
     let stores: usize = active.map(|node| usize::from(node.stores)).sum();
     for pool in map.pools.iter().filter(|pool| pool.id != META_POOL) {
+        if is_pair(map, pool) {
+            out.add(Warning, "A pool has 2 replicas, and tolerates no failure.", PAIR_REMEDY)
+                .on(format!("pool {}", pool.id), "a majority is both replicas");
+        }
         let shards = map.shard_count(pool.id);
         let replicas = shards * usize::from(map.wanted_replicas(pool));
         let finding = match pool.eventual {

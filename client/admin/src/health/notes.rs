@@ -1,11 +1,20 @@
 //! The facts that `kvctl status` reports although they are no faults, each with what the operator can do.
 
-use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, ShardState};
+use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, PoolInfo, ShardState};
 
 use super::{Replies, answers, locks, undelivered};
 use crate::admin::usage::near_limit;
 use crate::text::{count, names};
 use crate::{ClusterMap, restores};
+
+/// What the operator can do about a [pair](is_pair).
+pub(crate) const PAIR_REMEDY: &str = "A failure is tolerated only with 3 nodes, and with 3 replicas: `kvctl keyspace \
+    alter NAME --replicas 3 --whole-pool`.";
+
+/// Returns whether `pool` is strong and has 2 replicas. It looks redundant, but its majority is both of them.
+pub(crate) fn is_pair(map: &ClusterMap, pool: &PoolInfo) -> bool {
+    pool.eventual.is_none() && map.wanted_replicas(pool) == 2
+}
 
 /// Describes small pools, moves, splits, old locks, full keyspaces, and the nodes that are not simply active and up.
 pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
@@ -18,6 +27,9 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
         if wanted < asked {
             let copies = if wanted == 1 { "one copy".to_owned() } else { format!("{wanted} copies") };
             notes.push(format!("pool {id} has only {copies} of its data. It grows to {asked} as nodes join."));
+        }
+        if is_pair(map, pool) {
+            notes.push(format!("pool {id} stops serving a key if either of its 2 nodes is down. {PAIR_REMEDY}"));
         }
     }
     let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving).count();
@@ -118,6 +130,14 @@ mod tests {
         let scene = Scene::new(1, 3, 0);
         let expected = "pool 1 has only one copy of its data. It grows to 3 as nodes join.";
         assert_eq!(notes(&scene.map, &scene.replies), [expected]);
+    }
+
+    #[test]
+    fn two_strong_replicas_tolerate_no_failure() {
+        for (nodes, replicas, is_fragile) in [(2, 3, true), (2, 2, true), (3, 2, true), (3, 3, false)] {
+            let scene = Scene::new(nodes, replicas, 0);
+            assert_eq!(notes(&scene.map, &scene.replies).concat().contains("either"), is_fragile, "{nodes} {replicas}");
+        }
     }
 
     #[test]

@@ -54,6 +54,9 @@ impl Restart {
             let choose = |survey: &Survey, lease: &mut Lease| self.next_with_lease(survey, lease);
             let next = wait_for(Checked { admin, lease, check: choose }, timeout, &mut report).await?;
             let labels = names(next.nodes.iter().map(|(node, _)| node.label()));
+            for outage in &next.outages {
+                report(&format!("outage while {labels} is down: {outage}"));
+            }
             report(&format!("restarting {labels}"));
             // Each action runs to its end, because one that is cut short may leave its node stopped.
             let act = async |node: &NodeInfo| {

@@ -61,7 +61,10 @@ fn a_down_node_goes_first_and_no_other_stops_without_it() {
 fn a_finished_node_that_fails_halts_the_run_although_the_majority_would_hold() {
     let mut scene = running(Scene::new(5, 5, 0));
     let mut restart = plan(&scene);
-    let step = |scene: &Scene, node| Next { nodes: vec![(scene.map.node(NodeId(node)).unwrap().clone(), 1)] };
+    let step = |scene: &Scene, node| Next {
+        nodes: vec![(scene.map.node(NodeId(node)).unwrap().clone(), 1)],
+        outages: Vec::new(),
+    };
     start(&mut scene, 5, 2, 10);
     let Ok(Step::Done(boots)) = restart.check_return(&scene.survey(), &step(&scene, 5)) else { panic!() };
     restart.complete(&step(&scene, 5), boots);
@@ -81,6 +84,18 @@ fn racks_restart_together_and_two_replicas_are_refused() {
     assert_eq!(next(&by_rack, &scene), Ok(vec![3, 6]));
     let scene = running(Scene::new(2, 2, 0));
     assert!(matches!(plan(&scene).next(&scene.survey()), Err(RestartError::Admin(AdminError::Refused(_)))));
+}
+
+#[test]
+fn a_run_that_allows_an_outage_restarts_both_of_two_nodes_and_no_majority_of_three() {
+    let options = Options { allows_outage: true, ..Options::default() };
+    let scene = running(Scene::new(2, 2, 0));
+    assert_eq!(next(&Restart::new(&scene.survey(), &[], options).unwrap(), &scene), Ok(vec![2]));
+
+    let mut scene = running(Scene::new(3, 3, 0));
+    scene.kill(scene.id(1));
+    let restart = Restart::new(&scene.survey(), &[scene.id(2).node], options).unwrap();
+    assert!(next(&restart, &scene).unwrap_err().contains("cannot stop"));
 }
 
 #[test]

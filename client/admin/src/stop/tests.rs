@@ -84,6 +84,60 @@ fn a_node_that_is_shutting_down_counts_as_stopped() {
 }
 
 #[test]
+fn the_shutdown_of_another_node_is_worth_a_wait() {
+    let mut scene = Scene::new(3, 3, 0);
+    scene.store(2).host.as_mut().unwrap().node.as_mut().unwrap().is_stopping = true;
+    assert_eq!(stop(&scene, &[0]).risks[0].remedy, WAIT);
+}
+
+#[test]
+fn a_shard_that_is_about_to_grow_is_worth_a_wait() {
+    let mut scene = Scene::new(3, 1, 0);
+    scene.map.pools[0].replicas = 3;
+    assert_eq!(stop(&scene, &[0]).risks[0].remedy, FINISH_MOVE);
+}
+
+#[test]
+fn a_write_quorum_of_all_does_not_hide_the_loss_of_a_second_replica() {
+    let mut scene = Scene::eventual(3);
+    scene.map.keyspaces[0].eventual.as_mut().unwrap().write_quorum = Some(3);
+    assert_eq!(stop(&scene, &[0, 1]).risks[0].remedy, STOP_FEWER);
+    scene.kill(scene.id(2));
+    assert_eq!(stop(&scene, &[0]).risks[0].remedy, WAIT);
+}
+
+#[test]
+fn only_the_outage_of_a_shard_without_a_spare_replica_can_be_allowed() {
+    let is_allowed = |scene: &Scene, replicas: &[usize]| {
+        let mut answer = stop(scene, replicas);
+        assert!(!answer.is_yes());
+        answer.allow_outage();
+        assert_eq!(answer.is_yes(), !answer.outages.is_empty());
+        answer.is_yes()
+    };
+    for replicas in [1, 2] {
+        let mut scene = Scene::new(3, replicas, 0);
+        assert!(is_allowed(&scene, &[0]) && stop(&scene, &[0]).obstacle().is_err());
+        // A restart may be the remedy for such a store.
+        scene.store(0).failed = Some("fsync failed".to_owned());
+        assert!(is_allowed(&scene, &[0]));
+        assert!(stop(&scene, &[0]).obstacle().unwrap().unwrap().contains("--allow-outage"));
+    }
+    let mut scene = Scene::new(3, 3, 0);
+    assert!(!is_allowed(&scene, &[0, 1]));
+    scene.kill(scene.id(2));
+    assert!(!is_allowed(&scene, &[0]));
+    scene.kill(scene.id(1));
+    assert!(!is_allowed(&scene, &[0]));
+
+    let mut scene = Scene::eventual(3);
+    scene.map.keyspaces[0].eventual.as_mut().unwrap().write_quorum = Some(3);
+    assert!(is_allowed(&scene, &[0]) && !is_allowed(&scene, &[0, 1]));
+    scene.kill(scene.id(2));
+    assert!(!is_allowed(&scene, &[0]));
+}
+
+#[test]
 fn a_missing_status_field_makes_the_answer_no() {
     // The shard tolerates two failures, so it is not enough to leave the store out of the count.
     let mut scene = Scene::new(5, 5, 0);
@@ -197,7 +251,7 @@ fn undelivered_writes_are_notes() {
     let mut scene = Scene::eventual(3);
     scene.store(0).eventual.hints = 5;
     scene.owner(1).agreed_ms = None;
-    let Answer { risks, notes } = stop(&scene, &[0]);
+    let Answer { risks, notes, .. } = stop(&scene, &[0]);
     assert!(risks.is_empty() && notes[0].contains("holds 5 hints") && notes[1].contains("kvctl repair"), "{notes:?}");
 }
 

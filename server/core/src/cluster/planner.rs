@@ -302,7 +302,7 @@ pub enum DrainError {
     /// Fewer nodes would remain than a pool has replicas.
     #[error(
         "cannot drain {node}: pool {pool} needs {replicas} nodes and {remaining} would remain; \
-         add a node or lower the replica count"
+         add nodes until {replicas} remain"
     )]
     TooFewNodes {
         /// The node to drain.

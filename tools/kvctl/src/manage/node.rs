@@ -74,9 +74,12 @@ pub enum NodeCommand {
         /// All nodes of this rack or zone would be down. May be repeated.
         #[arg(long, value_name = "NAME")]
         rack: Vec<String>,
-        /// Ask again until the answer is yes, for up to this time, e.g. 5m.
+        /// Ask again for up to this time, e.g. 5m, until the answer is yes or waiting cannot change it.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         wait: Option<Duration>,
+        /// Accept the outage of shards that need all of their replicas, such as those with only 1 or 2.
+        #[arg(long)]
+        allow_outage: bool,
     },
     /// Restart or upgrade the nodes one at a time, while every shard stays available.
     ///
@@ -158,7 +161,9 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         }
         NodeCommand::Join { data_dir } => return crate::security::tls::join::hand_over(args, data_dir).await,
         NodeCommand::Evict(options) => return evict(args, options).await,
-        NodeCommand::CanStop { nodes, rack, wait } => return can_stop::run(args, rack, nodes, *wait).await,
+        NodeCommand::CanStop { nodes, rack, wait, allow_outage } => {
+            return can_stop::run(args, rack, nodes, *wait, *allow_outage).await;
+        }
         NodeCommand::Restart(options) => return restart::run(args, options).await,
         NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } | NodeCommand::Leaders { node, .. } => node,
     };

@@ -270,7 +270,11 @@ fn drain(map: &mut ClusterMap, id: NodeId, health: &Health) -> Result<String, Re
             let is_too_large = |pool: &PoolInfo| usize::from(pool.replicas) > remaining;
             let blocking = map.keyspaces.iter().filter(|keyspace| map.pool(keyspace.pool).is_some_and(is_too_large));
             let names: Vec<&str> = blocking.map(|keyspace| keyspace.name.as_str()).collect();
-            if names.is_empty() { refuse(error) } else { refuse(format!("{error} of {}", eviction::list(&names))) }
+            if names.is_empty() || remaining == 0 {
+                return refuse(error);
+            }
+            let alter = format!("`kvctl keyspace alter NAME --replicas {remaining} --whole-pool`");
+            refuse(format!("{error}, or run {alter} for {}", eviction::list(&names)))
         })?;
         map.nodes[at].state = NodeState::Draining;
     }

@@ -82,7 +82,7 @@ fn refused_commands_name_the_cause_and_change_nothing() {
     };
     for (command, cause) in [
         (Command::Init(InitOptions::default()), "already belongs"),
-        (Command::Drain(NodeId(1)), "lower the replica count of default, users"),
+        (Command::Drain(NodeId(1)), "--replicas 2 --whole-pool` for default, users"),
         (Command::Drain(NodeId(9)), "does not exist"),
         (Command::Activate(NodeId(0)), "does not exist"),
         (Command::Remove(NodeId(2)), "still has 17 replicas"),

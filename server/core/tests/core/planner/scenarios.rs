@@ -91,7 +91,7 @@ fn drain_is_refused_for_an_unknown_node_or_too_few_nodes() {
     assert_eq!(check_drain(&cluster, NodeId(1)), Ok(()));
     assert_eq!(
         check_drain(&cluster, NodeId(2)).unwrap_err().to_string(),
-        "cannot drain n2: pool 1 needs 3 nodes and 2 would remain; add a node or lower the replica count"
+        "cannot drain n2: pool 1 needs 3 nodes and 2 would remain; add nodes until 3 remain"
     );
 }
 

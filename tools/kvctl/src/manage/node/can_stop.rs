@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
-  0    yes: every shard stays available
+  0    yes: every shard stays available, except as --allow-outage accepts
   1    no: a shard is at risk, or the command cannot know
   2    invalid arguments, an unknown node or rack, or the cluster cannot be reached
   3    the answer was still no at the end of --wait
@@ -32,11 +32,12 @@ pub async fn run(
     racks: &[String],
     nodes: &[String],
     limit: Option<Duration>,
+    allows_outage: bool,
 ) -> anyhow::Result<ExitCode> {
-    let mut question = Question { args, racks, nodes, admin: None, last: None };
+    let mut question = Question { args, racks, nodes, allows_outage, admin: None, last: None };
     let mut wait = wait::start(Some(limit.unwrap_or_default()));
     let code = match wait.observe(&mut question, wait::print_changes("Waiting")).await {
-        Ok(()) => 0,
+        Ok(code) => code,
         Err(WaitError::TimedOut(cause)) if question.admin.is_none() => bail!(cause),
         Err(WaitError::TimedOut(_)) if limit.is_none() => EXIT_REFUSED,
         Err(WaitError::TimedOut(_)) => EXIT_UNFINISHED,
@@ -54,25 +55,27 @@ pub async fn run(
     Ok(ExitCode::from(code))
 }
 
-/// The goal that the answer is yes. It includes connecting, because the only seed may have just been restarted.
+/// The goal that the answer is yes, or will remain no. Its output is the exit code. It includes connecting, because the
+/// only seed may have just been restarted.
 struct Question<'a> {
     args: &'a ClusterArgs,
     racks: &'a [String],
     nodes: &'a [String],
+    allows_outage: bool,
     admin: Option<Admin>,
     /// The nodes and the answer of the last survey.
     last: Option<(Vec<NodeId>, Answer)>,
 }
 
 impl Goal for Question<'_> {
-    type Output = ();
+    type Output = u8;
     const FINISHES_POLL: bool = true;
 
     fn interval(&self) -> Duration {
         self.admin.as_ref().map_or(POLL_INTERVAL, |admin| admin.poll_interval(POLL_INTERVAL))
     }
 
-    async fn poll(&mut self) -> Result<Step<()>, AdminError> {
+    async fn poll(&mut self) -> Result<Step<u8>, AdminError> {
         let admin = match &mut self.admin {
             Some(admin) => admin,
             None => match self.args.connect().await {
@@ -85,8 +88,14 @@ impl Goal for Question<'_> {
         };
         let survey = admin.survey().await?;
         let ids = Vec::from_iter(resolve(&survey.map, self.racks, self.nodes)?);
-        let answer = survey.can_stop(&ids)?;
-        let step = answer.risks.first().map_or(Step::Done(()), |risk| Step::Pending(risk.to_string()));
+        let mut answer = survey.can_stop(&ids)?;
+        if self.allows_outage {
+            answer.allow_outage();
+        }
+        let step = match answer.obstacle() {
+            Ok(reason) => reason.map_or(Step::Done(0), Step::Pending),
+            Err(_) => Step::Done(EXIT_REFUSED),
+        };
         self.last = Some((ids, answer));
         Ok(step)
     }
@@ -103,9 +112,11 @@ fn label(map: &ClusterMap, racks: &[String], nodes: &[NodeId]) -> String {
 
 fn describe(map: &ClusterMap, nodes: &str, answer: &Answer) -> String {
     let mut lines = vec![match answer.is_yes() {
-        true => format!("YES: every shard stays available without {nodes}."),
+        true if answer.outages.is_empty() => format!("YES: every shard stays available without {nodes}."),
+        true => format!("YES, but some shards do not serve without {nodes}."),
         false => format!("NO: do not stop {nodes} now."),
     }];
+    lines.extend(answer.outages.iter().map(|outage| format!("\nOutage: {outage}")));
     for risk in &answer.risks {
         lines.push(format!("\n{}", risk.description));
         let shards = (!risk.shards.is_empty()).then(|| ("shards", names(&risk.shards)));
@@ -136,6 +147,7 @@ fn to_json(map: &ClusterMap, nodes: &[NodeId], answer: &Answer) -> Value {
         "nodes": nodes,
         "epoch": map.epoch,
         "risks": Value::from_iter(risks),
+        "outages": answer.outages,
         "notes": answer.notes,
     })
 }

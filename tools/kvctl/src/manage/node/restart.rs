@@ -28,7 +28,7 @@ Examples:
 
 Exit codes:
   0    all nodes have restarted and returned
-  1    refused: a node is unknown, or the cluster has too few replicas to spare one
+  1    refused: a node is unknown, or a shard cannot spare a replica; see --allow-outage
   2    invalid arguments, or the cluster cannot be reached
   3    halted at --timeout: a node could not stop, or has not returned
   4    halted: the command has failed, or another node has stopped or restarted meanwhile
@@ -55,6 +55,9 @@ pub struct RestartArgs {
     /// During an outage, restart the nodes that do not answer. First rule out that they serve beyond a partition.
     #[arg(long)]
     assume_down: bool,
+    /// Accept the outage of shards that need all of their replicas, such as those with only 1 or 2.
+    #[arg(long)]
+    allow_outage: bool,
     /// Run no command, but print this line when a node is due, for a program that restarts it. This is no dry run.
     #[arg(long, value_name = "TEXT", conflicts_with = "command")]
     print: Option<String>,
@@ -74,6 +77,7 @@ pub async fn run(args: &ClusterArgs, given: &RestartArgs) -> anyhow::Result<Exit
         timeout: given.timeout,
         settle: given.settle,
         assumes_down: given.assume_down,
+        allows_outage: given.allow_outage,
     };
     let mut restart = Restart::new(&survey, &nodes, options)?;
     given.check_placeholders(restart.remaining().len())?;

@@ -84,9 +84,71 @@ fn second_restart_waits_until_the_first_has_ended() {
     assert_eq!(blocked.wait().unwrap().code(), Some(4));
 }
 
+fn stop_and_start(cluster: &mut Cluster, node: u32) {
+    _ = cluster.stop(node);
+    cluster.start(node);
+}
+
 #[test]
-fn restart_of_the_only_replica_is_refused() {
-    Cluster::single().fails("node restart -- false", 1, &["only replica"]);
+fn only_replica_stops_only_with_consent_and_nothing_waits_for_it() {
+    let mut cluster = Cluster::single();
+    cluster.fails("node restart -- false", 1, &["only replica", "--allow-outage"]);
+    let no = cluster.run("node can-stop db1 --wait 20s");
+    assert!(no.code == 1 && no.stdout.contains("--allow-outage"), "{no:?}");
+    let yes = cluster.ok("node can-stop db1 --allow-outage");
+    assert!(yes.contains("only replica") && !yes.contains("every shard stays"), "{yes}");
+    assert_eq!(roll(&mut cluster, "--allow-outage --timeout 60s", stop_and_start), (vec![1], 0));
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn keyspaces_without_a_spare_replica_restart_with_consent_while_the_others_serve() {
+    let mut cluster = Cluster::founded(3, "");
+    cluster.ok("keyspace create cache --replicas 1 --shards 8");
+    cluster.ok("keyspace create pairs --replicas 2 --shards 4");
+    cluster.ok("keyspace create carts --mode eventual -n 3 -w 3 --shards 4");
+    cluster.wait("status", 0, |_| true);
+    cluster.fails("node restart --print {name}", 1, &["`cache`", "--allow-outage"]);
+    let (restarted, code) = roll(&mut cluster, "--allow-outage --timeout 60s", |cluster, node| {
+        cluster.kill(node);
+        cluster.ok("put during restart");
+        // The consent does not cover the majority of `default`.
+        let other = cluster.run(&format!("node can-stop db{} --allow-outage", node % 3 + 1));
+        assert_eq!(other.code, 1, "{other:?}");
+        cluster.start(node);
+    });
+    assert_eq!((restarted.len(), code), (3, 0));
+    let log = fs::read_to_string(cluster.dir().join("restart.log")).unwrap();
+    assert!(["`cache`", "`pairs`", "`carts`"].iter().all(|name| log.contains(name)), "{log}");
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn two_nodes_get_a_warning_and_can_restart_and_shrink_to_one() {
+    let mut cluster = Cluster::single();
+    cluster.ok("keyspace create carts --mode eventual --shards 4");
+    cluster.put_keys();
+    cluster.start(2);
+    cluster.wait("node list", 0, |list| column(&list["nodes"], "name").len() == 2);
+    cluster.ok("moves --wait --timeout 60s");
+    cluster.wait("status", 0, |status| status["notes"].to_string().contains("either"));
+    assert!(cluster.run("doctor").stdout.contains("A pool has 2 replicas"));
+
+    let (restarted, code) = roll(&mut cluster, "--allow-outage --timeout 60s", stop_and_start);
+    assert_eq!((restarted, code), (vec![1, 2], 0));
+
+    let remedy = "`kvctl keyspace alter NAME --replicas 1 --whole-pool` for default, carts";
+    cluster.fails("node drain db2", 1, &["until 3 remain", remedy]);
+    for name in ["default", "carts"] {
+        cluster.ok(&format!("keyspace alter {name} --replicas 1 --whole-pool"));
+    }
+    cluster.ok("node drain db2 --timeout 60s");
+    cluster.ok("node remove db2 --timeout 60s");
+    cluster.wait("status", 0, |_| true);
+    cluster.check_keys();
+    // No replica count helps the last node.
+    let last = cluster.run("node drain db1");
+    assert!(last.code == 1 && !last.stderr.contains("--replicas"), "{last:?}");
 }
 
 #[test]
