@@ -1,4 +1,5 @@
-# A secured cluster of three nodes. It needs the Secrets ringkv-tls and ringkv-admin; see docs/deploy/containers.md.
+# A secured cluster of three nodes, which kubernetes-init.yml founds. It needs the Secrets ringkv-tls and ringkv-admin;
+# see docs/deploy/containers.md.
 
 # The Service's name is the seed of all nodes and clients. Prometheus finds the pods by its SRV records.
 apiVersion: v1
@@ -57,7 +58,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kvnode
-          image: ringkv:0.3.0
+          image: ringkv:0.4.0
           command:
             - kvnode
             - --listen=0.0.0.0:7400
@@ -123,47 +124,6 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: ringkv}
 ---
-# Founds the cluster. If the Job runs again, that is refused, and the second command confirms that the cluster exists.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: ringkv-init
-spec:
-  backoffLimit: 20
-  template:
-    spec:
-      restartPolicy: OnFailure
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 7400
-        runAsGroup: 7400
-        fsGroup: 7400
-        seccompProfile: {type: RuntimeDefault}
-      containers:
-        - name: init
-          image: ringkv:0.3.0
-          command:
-            - sh
-            - -c
-            - >-
-              kvctl cluster init --nodes 3 --tls-dir /etc/ringkv/tls
-              --credential-out /etc/ringkv/admin/admin.credential ||
-              kvctl cluster settings --credential-file /etc/ringkv/admin/admin.credential
-          env:
-            - {name: RINGKV_SEEDS, value: "ringkv:7400"}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: tls, mountPath: /etc/ringkv/tls, readOnly: true}
-            - {name: admin, mountPath: /etc/ringkv/admin, readOnly: true}
-      volumes:
-        - {name: tls, secret: {secretName: ringkv-tls, defaultMode: 0440}}
-        - {name: admin, secret: {secretName: ringkv-admin, defaultMode: 0440}}
----
 # The administrator's command line: `kubectl exec deploy/ringkv-admin -- kvctl status`. It outlasts a restart of the
 # nodes, and reaches their addresses.
 apiVersion: apps/v1
@@ -190,7 +150,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: admin
-          image: ringkv:0.3.0
+          image: ringkv:0.4.0
           command: [sleep, infinity]
           env:
             - {name: RINGKV_SEEDS, value: "ringkv:7400"}

@@ -77,17 +77,19 @@ start_cluster_load() {
 
 # Installation and upgrade
 
+# install_cluster [EDIT]
 install_cluster() {
     on laptop 'rm -rf .session tls *.credential'
     follow laptop 'kvctl tls generate'
-    follow laptop 'create secret generic ringkv-admin'
+    follow laptop 'create secret generic ringkv-admin' "${1:-}"
     eventually "the pods are ready" has_ready_pods 3
     follow laptop 'kvctl() {'
 }
 
 install_release_before() {
     with_old_image kubernetes.yml >"$manifest"
-    install_cluster
+    # The manifest of release 0.3 contains the founding Job.
+    install_cluster /kubernetes-init.yml/d
     eventually "the cluster is healthy" is_healthy
 }
 
@@ -96,7 +98,7 @@ upgrade_under_load() {
     old_protocol=$(active_protocol admin)
     start_cluster_load old-bin
     cp "$root/tools/packaging/kubernetes.yml" "$manifest"
-    restarts 0 follow laptop 'kubectl delete job'
+    restarts 0 follow laptop 'kubectl rollout status deploy'
     restarts 3 follow laptop "$restart_block"
     report_start_times
     eventually "the new protocol is active" uses_protocol_above "$old_protocol" admin
@@ -202,7 +204,7 @@ restart_by_kubernetes() {
 restart_halts_at_a_mistyped_image() {
     kubectl set image statefulset/ringkv kvnode=ringkv:mistyped
     restarts 1 halting_restart
-    follow laptop 'kubectl delete job'
+    follow laptop 'kubectl rollout status deploy'
     restarts 3 follow laptop "$restart_block"
     report_start_times
 }
