@@ -1,5 +1,5 @@
 # An image with kvnode, kvctl and kvproxy. Build it from the repository's root:
-#   docker build -f tools/packaging/Dockerfile -t ringkv:0.3.0 .
+#   docker build -f tools/packaging/Dockerfile -t ringkv:0.4.0 .
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /src

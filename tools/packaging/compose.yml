@@ -1,7 +1,7 @@
 # A secured cluster of three nodes on one Docker host. docs/deploy/containers.md explains its use.
 
 x-container: &container
-  image: ringkv:0.3.0
+  image: ringkv:0.4.0
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

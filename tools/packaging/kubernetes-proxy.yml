@@ -31,7 +31,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kvproxy
-          image: ringkv:0.3.0
+          image: ringkv:0.4.0
           command:
             - kvproxy
             - --listen=0.0.0.0:6380

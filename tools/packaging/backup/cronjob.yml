@@ -24,7 +24,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: ringkv:0.3.0
+              image: ringkv:0.4.0
               command:
                 - sh
                 - -c
