@@ -119,9 +119,18 @@ fn drop_frees_space_after_a_restart_and_flushes_have_used_their_ballast() {
     let harness = Setup { limits: StoreLimits { segment_bytes: 4 << 20, ..setup().limits }, ..setup() }.start();
     (0..3).for_each(|n| harness.disk(n).set_size(Some(10 * DISK_BYTES)));
     (0..1_000).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    // A restart frees some space by itself. Another program takes that too, until the store gives up its ballast.
+    let fill_until_ballast_is_used = || {
+        let is_used = harness.disk(0).peek("store-0000.ballast").is_none();
+        if !is_used {
+            harness.disk(0).set_size(Some(harness.disk(0).used()));
+        }
+        is_used
+    };
     for _ in 0..3 {
         harness.disk(0).set_size(Some(harness.disk(0).used()));
         harness.restart(0, false);
+        harness.poll(30_000, fill_until_ballast_is_used);
         harness.sleep(30_000);
     }
     assert!(harness.disk(0).peek("store-0000.ballast").is_none());
