@@ -1,6 +1,6 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 //!
-//! The golden bytes are those of release 0.3, and are frozen: see `docs/operate/upgrades.md`.
+//! The golden bytes are those of releases 0.3 and 0.4, and are frozen: see `docs/operate/upgrades.md`.
 
 use crate::samples;
 use bytes::Bytes;

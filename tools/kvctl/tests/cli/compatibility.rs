@@ -14,12 +14,24 @@ use crate::harness::{Cluster, column, json_lines};
 
 const EXIT_DENIED: i32 = 9;
 const RELEASE_0_3: &[u8] = include_bytes!("../clusters/release-0.3.tar.zst");
+const RELEASE_0_4: &[u8] = include_bytes!("../clusters/release-0.4.tar.zst");
 const BEFORE_0_3: &[u8] = include_bytes!("../clusters/before-0.3.tar.zst");
 
 #[test]
 #[ignore = "run by .ci/slow"]
-fn cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
-    let mut cluster = unpack(RELEASE_0_3);
+fn cluster_of_release_0_3_works() {
+    serves_its_data_to_its_credentials_and_accepts_writes(RELEASE_0_3);
+}
+
+#[test]
+#[ignore = "run by .ci/long processes"]
+fn cluster_and_backup_of_release_0_4_work() {
+    serves_its_data_to_its_credentials_and_accepts_writes(RELEASE_0_4);
+    backup_verifies_and_restores(RELEASE_0_4);
+}
+
+fn serves_its_data_to_its_credentials_and_accepts_writes(archive: &[u8]) {
+    let mut cluster = unpack(archive);
     start(&mut cluster);
     assert_includes(&cluster.json("cluster settings"), &expected(&cluster, "settings"), &["epoch"]);
     assert_includes(&cluster.json("keyspace list"), &expected(&cluster, "keyspaces"), &["epoch"]);
@@ -93,13 +105,17 @@ fn directories_from_before_release_0_3_are_refused_and_stay_unchanged() {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn backup_of_release_0_3_verifies_and_restores() {
-    let old = unpack(RELEASE_0_3);
+    backup_verifies_and_restores(RELEASE_0_3);
+}
+
+fn backup_verifies_and_restores(archive: &[u8]) {
+    let old = unpack(archive);
     let mut backup = expected(&old, "backup");
     // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
     assert_eq!(backup["slices"]["log"], 6);
     backup["keys"] = json!(205 + 200 + 31 + 10);
     backup["keys_is_bound"] = json!(false);
-    backup.as_object_mut().unwrap().remove("read_bytes");
+    backup.as_object_mut().unwrap().retain(|name, _| !["read_bytes", "found_damage"].contains(&name.as_str()));
     // A keyspace is stored in full again if all its shards have split or changed much.
     let layers = [2, 1, 1, 2, 2, 1, 2];
     assert_eq!(column(&backup["keyspaces"], "layers"), layers, "the backup is incremental");
@@ -115,22 +131,24 @@ fn backup_of_release_0_3_verifies_and_restores() {
 
 #[test]
 fn identity_and_map_of_a_node_are_read_and_written_alike() {
-    let cluster = unpack(RELEASE_0_3);
-    let identity = fs::read_to_string(cluster.data_dir(1).join(IDENTITY_FILE)).unwrap();
-    assert_eq!(Identity::decode(&identity).unwrap().encode(), identity);
-    let map = fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap();
-    assert_eq!(encode_node_copy(&decode_node_copy(&map).unwrap()), map);
+    for cluster in [RELEASE_0_3, RELEASE_0_4].map(unpack) {
+        let identity = fs::read_to_string(cluster.data_dir(1).join(IDENTITY_FILE)).unwrap();
+        assert_eq!(Identity::decode(&identity).unwrap().encode(), identity);
+        let map = fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap();
+        assert_eq!(encode_node_copy(&decode_node_copy(&map).unwrap()), map);
+    }
 }
 
 #[test]
 fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
-    let cluster = unpack(RELEASE_0_3);
-    for dir in ["db1", "db2", "db3"].map(|name| cluster.path(name)) {
-        cluster.ok(&format!("wal verify {dir}/store-0000"));
-        cluster.ok(&format!("wal verify {dir}/store-0001"));
-        cluster.ok(&format!("sst verify {dir}"));
-        let records = cluster.ok(&format!("sst dump {dir}"));
-        assert!(records.contains("table/number") && records.contains("table/key") && !records.contains("wal/"));
+    for cluster in [RELEASE_0_3, RELEASE_0_4].map(unpack) {
+        for dir in ["db1", "db2", "db3"].map(|name| cluster.path(name)) {
+            cluster.ok(&format!("wal verify {dir}/store-0000"));
+            cluster.ok(&format!("wal verify {dir}/store-0001"));
+            cluster.ok(&format!("sst verify {dir}"));
+            let records = cluster.ok(&format!("sst dump {dir}"));
+            assert!(records.contains("table/number") && records.contains("table/key") && !records.contains("wal/"));
+        }
     }
 }
 

@@ -341,11 +341,16 @@ fn reads() -> Vec<Sample> {
     let leader = Some(StoreId::new(2, 1));
     let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
     let results_of_read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
+    let round_trip = |b| {
+        let parts = ReadRequest::decode_all(b)?;
+        Ok(encoded(|out| parts.iter().for_each(|part| part.encode(out))))
+    };
+    let keys = ReadKeys::new([(KeyspaceId(1), &b"a"[..])].into_iter());
+    let level = ReadLevel::Linearizable;
+    let cached = ReadRequest { header: header(0), level, min_index: 0, is_cached_only: true, keys };
     vec![
-        unchecksummed("read", bytes::READ, reads.concat(), |b| {
-            let parts = ReadRequest::decode_all(b)?;
-            Ok(encoded(|out| parts.iter().for_each(|part| part.encode(out))))
-        }),
+        unchecksummed("read", bytes::READ, reads.concat(), round_trip),
+        unchecksummed("cached read", bytes::CACHED_READ, encoded(|out| cached.encode(out)), round_trip),
         unchecksummed(
             "read reply",
             bytes::READ_REPLY,
