@@ -360,8 +360,7 @@ impl Driver {
             self.sockets.remove(&key);
         }
         for (node, address, error) in &actions.failed {
-            let cause = format_args!("{address}: {error}; calls go to the other replicas");
-            self.shared.outages.begin(Subject::Node(*node), cause);
+            self.shared.outages.begin(Subject::Node(*node), format_args!("{address}: {error}"));
         }
         self.receiver.complete(&mut actions.done);
         self.actions = actions;

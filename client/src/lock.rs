@@ -24,6 +24,8 @@ const RENEW_RETRY_DELAY: Duration = Duration::from_millis(100);
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a waiter's read of the key. The leader keeps the waiter's place for only 2 s.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// The least timeout of one query in a long wait. Only a query that ends tells whether the cluster was replaced.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a waiter tries again after its lock has expired during the acquire. A TTL may be too short for any try.
 const EARLY_LOSSES_MAX: u32 = 16;
 
@@ -90,7 +92,8 @@ impl<M: Mode> Client<M> {
     /// Acquires the lock at `key` for `ttl`, and waits for it while another owner holds it.
     ///
     /// The wait ends at the timeout, 10 s by default, and outlasts failovers. [`Duration::MAX`] waits without a limit,
-    /// and zero tries once, like [`Client::try_lock`] with the default timeout.
+    /// and zero tries once, like [`Client::try_lock`].
+    ///
     /// The waiters of all clients are served in the order of their arrival, and dead ones delay the others by at most
     /// 4 s. The lock is not reentrant. `ttl` is 1 ms to 100 years. The key must have no other use.
     ///
@@ -108,7 +111,7 @@ impl<M: Mode> Client<M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
             if options.timeout == Some(Duration::ZERO) {
-                return client.try_lock(key, ttl).run(Options::default()).await?.ok_or(Detail::LockHeld.into());
+                return client.try_lock(key, ttl).run(options).await?.ok_or(Detail::LockHeld.into());
             }
             let mut attempts = Attempts::start(&client, options)?;
             let mut place = Place::default();
@@ -132,7 +135,8 @@ impl<M: Mode> Client<M> {
 
     /// Acquires the lock at `key` for `ttl`, or returns `None` at once if it is held. See [`Client::lock`].
     ///
-    /// The call does not queue, so it can take a lock that has just become free before the first waiter does.
+    /// The call does not queue, so it can take a lock that has just become free before the first waiter does. A
+    /// timeout of zero stands for the default, because the attempt needs a round trip.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -148,6 +152,7 @@ impl<M: Mode> Client<M> {
     pub fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Option<Lock<M>>, Plain, M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
+            let options = Options { timeout: options.timeout.filter(|timeout| !timeout.is_zero()), ..options };
             let mut lock = Lock::new(&client, key, ttl);
             Ok(lock.acquire(options).await.map_err(not_acquired)?.then_some(lock))
         })
@@ -227,10 +232,14 @@ impl<M: Mode> Lock<M> {
             let is_last = attempts.limit.left() <= Duration::from_millis(query.kind.wait_ms()) + 2 * CHECK_TIMEOUT;
             let has_place = *place != Place::default();
             *self.is_over.get_mut() = false;
-            let reply = self.leases()?.submit(ringkv_session::Command::Query(query), attempts.options()).await?;
+            let timeout = self.client.time_limit(Options::default())?.left().max(QUERY_TIMEOUT);
+            let is_cut_short = timeout < attempts.limit.left();
+            let options = Options { timeout: Some(timeout.min(attempts.limit.left())), ..attempts.options() };
+            let reply = self.leases()?.submit(ringkv_session::Command::Query(query), options).await?;
             let reply = match results::query(reply) {
                 // The leader answers the last query only at the end of the time limit.
                 Err(Detail::Deadline(_)) if is_held && is_last => return Err(Detail::LockHeld.into()),
+                Err(Detail::Deadline(failure)) if is_cut_short && !failure.is_cluster_replaced => continue,
                 reply => reply?,
             };
             let Some(is_first) = place.on_reply(reply.header.shard, reply.payload)? else { continue };
@@ -322,7 +331,11 @@ impl<M: Mode> Lock<M> {
     /// Fails with [`ErrorKind::LockLost`] and an unknown outcome once no time [remains](Lock::remaining). The call
     /// sends nothing. Work that blocks is not cancelled by a loss, so it should call this in each round of its loop.
     pub fn check(&self) -> Result<()> {
-        if self.remaining().is_zero() { Err(lost_during_work(Detail::LockLost.into())) } else { Ok(()) }
+        if self.remaining().is_zero() {
+            Err(lost_during_work(self.report_loss(Detail::LockLost.into())))
+        } else {
+            Ok(())
+        }
     }
 
     /// Restarts the TTL. The token stays the same.
@@ -401,7 +414,7 @@ impl<M: Mode> Lock<M> {
 
     /// Releases the lock after its work. Fails only if the lock may not have covered all of that work.
     pub(crate) async fn release_after_work(&self) -> Result<()> {
-        let is_in_time = !self.remaining().is_zero();
+        let is_in_time = self.check().is_ok();
         match self.send_release(Options::default()).await {
             Err(error) if is_in_time && error.advice() != Advice::StartOver => Ok(()),
             result => result.map_err(lost_during_work),

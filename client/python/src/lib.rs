@@ -25,7 +25,7 @@ mod tuple;
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
-    use crate::{call::Wakeups, client::connect, log::start_log, tuple::pack, tuple::unpack};
+    use crate::{call::Wakeups, client::connect, log::start_log, log::take_log, tuple::pack, tuple::unpack};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,8 +1,7 @@
-//! Passes the client's log to Python, through a datagram socket that `ringkv._log` connects and reads.
+//! Keeps the lines of the client's log until `ringkv._log` takes them.
 
 use std::fmt::{Debug, Write};
-use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::net::UnixDatagram;
+use std::sync::Mutex;
 
 use pyo3::prelude::*;
 use tracing::field::Field;
@@ -10,10 +9,18 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-/// A subscriber that holds no lock, so a fork cannot block it. It drops a line if the socket is full.
-struct Sender(UnixDatagram);
+/// The number of lines that are kept. Later ones are dropped.
+const LINES_MAX: usize = 1_024;
 
-impl Subscriber for Sender {
+type Line = (u32, &'static str, String);
+
+/// No thread waits for this lock, because a forked child may have inherited it from a thread that it lacks. A holder
+/// only moves a few words, so a line is rarely dropped for that.
+static LINES: Mutex<Vec<Line>> = Mutex::new(Vec::new());
+
+struct Recorder;
+
+impl Subscriber for Recorder {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event()
     }
@@ -23,9 +30,12 @@ impl Subscriber for Sender {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut line = event.metadata().level().to_string();
-        event.record(&mut |_: &Field, value: &dyn Debug| _ = write!(line, " {value:?}"));
-        let _may_be_full = self.0.send(line.as_bytes());
+        let mut text = String::new();
+        event.record(&mut |_: &Field, value: &dyn Debug| _ = write!(text, "{value:?}"));
+        let line = (std::process::id(), event.metadata().level().as_str(), text);
+        if let Some(mut lines) = LINES.try_lock().ok().filter(|lines| lines.len() < LINES_MAX) {
+            lines.push(line);
+        }
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -41,12 +51,14 @@ impl Subscriber for Sender {
     fn exit(&self, _: &Id) {}
 }
 
-/// Sends each later line of the log to the returned descriptor, as its level, a space and its text. The caller must
-/// replace the descriptor by a connected socket that does not block. A second call fails.
+/// Starts to keep the lines of the log. Only the first call has an effect.
 #[pyfunction]
-pub fn start_log() -> PyResult<RawFd> {
-    let socket = UnixDatagram::unbound()?;
-    let descriptor = socket.as_raw_fd();
-    tracing::subscriber::set_global_default(Sender(socket)).map_err(crate::arguments::invalid)?;
-    Ok(descriptor)
+pub fn start_log() {
+    let _may_be_started = tracing::subscriber::set_global_default(Recorder);
+}
+
+/// Removes the kept lines, and returns each as its process ID, its level and its text.
+#[pyfunction]
+pub fn take_log() -> Vec<Line> {
+    LINES.try_lock().map(|mut lines| std::mem::take(&mut *lines)).unwrap_or_default()
 }

@@ -46,9 +46,13 @@ def silence(cluster):
     try:
         yield
     finally:
-        for node in cluster.nodes.values():
-            node.send_signal(signal.SIGCONT)
-        busiest_leader(cluster)
+        resume(cluster)
+
+
+def resume(cluster):
+    for node in cluster.nodes.values():
+        node.send_signal(signal.SIGCONT)
+    busiest_leader(cluster)
 
 
 @pytest.fixture(scope="session")

@@ -5,9 +5,10 @@ import logging
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
-from conftest import silence, wait_until
+from conftest import resume, silence, wait_until
 
 import ringkv
 
@@ -42,6 +43,61 @@ def test_async_block_ends_when_its_key_is_deleted_although_it_catches_errors(url
 
     with pytest.raises(ringkv.LockLostError):
         asyncio.run(main())
+
+
+def test_async_block_ends_although_a_cancellation_is_swallowed(url):
+    async def main():
+        async with ringkv.aio.connect(url) as kv, kv.lock("leader", ttl=3):
+            await kv.delete("leader")
+            # Before Python 3.12, `asyncio.wait_for` can do the same.
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(10)
+            await asyncio.sleep(10)
+            pytest.fail("the block has outlasted its lock")
+
+    with pytest.raises(ringkv.LockLostError):
+        asyncio.run(main())
+
+
+def test_loss_that_the_holder_notices_first_is_logged_before_the_exit(cluster, url):
+    script = f"""
+import os, signal, ringkv
+kv = ringkv.connect({url!r})
+with kv.lock("lock", 2, timeout=60) as lock:
+    for process in {[node.pid for node in cluster.nodes.values()]}:
+        os.kill(process, signal.SIGSTOP)
+    while lock.remaining:
+        pass
+    lock.check()
+"""
+    try:
+        ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    finally:
+        resume(cluster)
+    assert ended.stderr.count('lost the lock "lock"') == 1, ended.stderr
+
+
+def test_log_outlasts_a_failing_handler_and_ends_with_the_last_client(url):
+    script = f"""
+import _thread, logging, time, ringkv
+lines = []
+class Failing(logging.Handler):
+    def emit(self, record):
+        lines.append(record)
+        raise OSError
+logging.getLogger("ringkv").addHandler(Failing())
+with ringkv.connect({url!r}) as kv:
+    for count in [1, 2]:
+        try:
+            with kv.lock(str(count), 60):
+                kv.delete(str(count))
+        except ringkv.LockLostError:
+            while len(lines) < count:
+                time.sleep(0.05)
+while _thread._count():
+    time.sleep(0.05)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=30)
 
 
 def test_blocking_loop_ends_at_its_check(kv):

@@ -216,6 +216,8 @@ fn lock_without_a_wait_tries_once() {
             crate::kind(kv.lock("lock", HOUR).timeout(Duration::ZERO).await),
             Some(ringkv::ErrorKind::Contended)
         );
-        Ok(lock.release().await?)
+        lock.release().await?;
+        assert!(kv.try_lock("lock", HOUR).timeout(Duration::ZERO).await?.is_some());
+        Ok(())
     });
 }

@@ -1,4 +1,4 @@
-//! Watches that run through an outage of the cluster.
+//! Watches and locks that run through an outage of the cluster.
 
 use crate::{HOUR, TestResult};
 use ringkv::Advice;
@@ -47,5 +47,21 @@ fn watch_of_a_replaced_cluster_ends() -> TestResult {
     cluster.restart(NodeId(1))?;
     let advices = Vec::from_iter(watch.take(10).map(|item| item.map_err(|error| error.advice())));
     assert_eq!(advices, [Err(Advice::Reconnect)]);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "run by .ci/slow"]
+async fn endless_wait_for_a_lock_outlasts_an_outage_but_not_its_cluster() -> TestResult {
+    let cluster = TestCluster::start(1)?;
+    let kv = cluster.client().await?;
+    cluster.kill(NodeId(1))?;
+    let mut waiting = kv.lock("leader", HOUR).timeout(Duration::MAX);
+    assert!(tokio::time::timeout(Duration::from_secs(12), &mut waiting).await.is_err(), "the wait has ended");
+
+    std::fs::remove_dir_all(cluster.data_dir(NodeId(1))?)?;
+    cluster.restart(NodeId(1))?;
+    let error = tokio::time::timeout(Duration::from_secs(45), waiting).await?.unwrap_err();
+    assert_eq!(error.advice(), Advice::Reconnect);
     Ok(())
 }

@@ -58,7 +58,6 @@ def connect(
         TimeoutError: No seed has answered.
         AccessDeniedError, NoKeyspaceError: The cluster has refused the credential, or lacks the keyspace.
     """
-    _log.start()
     return Client(wait(_native.connect(url, lazy, locals())))
 
 
@@ -69,9 +68,10 @@ class Client(Handle):
     an `Error`, whose `outcome` tells whether a write was applied. After an interrupt, that is unknown.
     """
 
-    def __init__(self, native: Any, is_derived: bool = False) -> None:
+    def __init__(self, native: Any, parent: Client | None = None) -> None:
         Handle.__init__(self, native)
-        self._is_derived = is_derived
+        self._is_derived = parent is not None
+        self._log_entry: object = _log.add_client() if parent is None else parent._log_entry
 
     def get(self, key: Key, *, timeout: Time | None = None) -> bytes | None:
         """Returns the value of `key`, or `None` if it is absent."""
@@ -255,7 +255,8 @@ class Client(Handle):
         If this process dies, the lock ends after `ttl`. `timeout=math.inf` waits without a limit, and `timeout=0`
         tries once.
 
-        If the lock is lost, an `async with` block is cancelled at its next `await`. Nothing can interrupt blocking
+        If the lock is lost, an `async with` block is cancelled at its next `await`, and every 0.25 s until it ends.
+        Nothing can interrupt blocking
         code, so a loop must call `Lock.check`.
 
         Raises:
@@ -270,7 +271,7 @@ class Client(Handle):
 
     def keyspace(self, name: str) -> Client:
         """Returns a client for the strong keyspace `name`. It shares the connections, which its `with` leaves open."""
-        return self._run(self._native.keyspace(name), lambda native: self._class(Client)(native, is_derived=True))
+        return self._run(self._native.keyspace(name), lambda native: self._class(Client)(native, self))
 
     def lww(self, name: str, *, r: int | None = None, w: int | None = None, strict: bool = False) -> Lww:
         """Returns the eventual keyspace `name`, in which the last writer wins.
@@ -314,7 +315,8 @@ class Client(Handle):
         """Returns the counters of this process since `connect`, for all handles of the client. It sends nothing.
 
         - `calls_get`, `calls_put` and so on: Calls that have ended, by kind.
-        - `errors_applied`, `errors_not_applied`, `errors_unknown`, `cancelled`: Those without a result.
+        - `errors_applied`, `errors_not_applied`, `errors_unknown`, `cancelled`: Those without a result. They
+          include the internal calls of locks, watches and transactions, whose errors the application may never see.
         - `reads`, `writes`, `read_latency_us`, `write_latency_us`: Timed calls, and the sums of their durations.
         - `retries`, `redirects`, `reconnects`, `lost`: Keys sent again, and the reasons.
         - `pending_calls`, `pending_bytes`: The calls in progress now.
@@ -323,6 +325,7 @@ class Client(Handle):
 
     def close(self, *, timeout: Time | None = None) -> None:
         """Waits for the calls in flight, and closes the connections. Later calls of any handle raise `ClosedError`."""
+        _log.remove_client(self._log_entry)
         return self._run(self._native.close(timeout), ignore)
 
     def __enter__(self) -> Client:

@@ -16,7 +16,7 @@ import sys
 import weakref
 from collections.abc import Coroutine
 
-from . import _client, _eventual, _log, _native, _streams
+from . import _client, _eventual, _native, _streams
 from ._handle import Handle
 from ._types import Event, Row
 
@@ -103,20 +103,24 @@ class _AsyncLockBlock(_client.LockBlock):
         with self._entering():
             self._held = await _await_call(self._acquire())
         self._task = asyncio.current_task()
-        self._has_cancelled = False
+        self._cancellations = 0
         self._timer = asyncio.get_running_loop().call_soon(self._check)
         return _client.Lock(self._held)
 
     def _check(self):
-        if seconds := self._held.remaining().total_seconds():
-            self._timer = asyncio.get_running_loop().call_later(min(seconds, _LOCK_CHECK_SECONDS), self._check)
-        else:
-            self._has_cancelled = self._task.cancel()
+        seconds = self._held.remaining().total_seconds()
+        # The block may swallow a cancellation, as `asyncio.wait_for` can before Python 3.12, so it gets further ones.
+        if not seconds:
+            self._cancellations += self._task.cancel()
+        delay = min(seconds or _LOCK_CHECK_SECONDS, _LOCK_CHECK_SECONDS)
+        self._timer = asyncio.get_running_loop().call_later(delay, self._check)
 
     async def __aexit__(self, kind, *exception):
         self._timer.cancel()
         # Another cancellation must go on. Python 3.10 does not count them.
-        is_lost = self._has_cancelled and (sys.version_info < (3, 11) or self._task.uncancel() == 0)
+        is_lost = self._cancellations > 0
+        if is_lost and sys.version_info >= (3, 11):
+            is_lost = min(self._task.uncancel() for _ in range(self._cancellations)) == 0
         if held := self._leave():
             with _client.cleanup_after(kind) as timeout:
                 await _await_call(held.finish(timeout))
@@ -160,7 +164,6 @@ def connect(*arguments, **keywords):
     bound = inspect.signature(_client.connect).bind(*arguments, **keywords)
     bound.apply_defaults()
     settings = bound.arguments
-    _log.start()
     return _Opening(_await_call(_native.connect(settings["url"], settings["lazy"], settings), Client))
 
 
