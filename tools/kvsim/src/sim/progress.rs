@@ -20,6 +20,7 @@ use crate::world::rng::{SimRng, Stream};
 use faults::Faults;
 use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
+use ringkv_core::raft::Role;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaRole, ShardInfo, ShardState};
@@ -233,7 +234,7 @@ impl Phase {
     }
 
     /// Demands that the elections stop. Each preferred leader of a shard may cost one term, and a move may cost more.
-    /// A leader that finds old damage in its tables leaves until the repair.
+    /// A leader that finds old damage in its tables leaves until the repair. See also [`Leadership::is_at_rest`].
     async fn require_rest(self: Rc<Phase>) {
         let cluster = &self.cluster;
         let mut first_terms = BTreeMap::new();
@@ -247,29 +248,33 @@ impl Phase {
                 continue;
             }
             let map = cluster.map();
-            for ((shard, revision), term) in self.terms() {
+            for ((shard, revision), present) in self.leaderships() {
                 let preferred = map.shard(shard).and_then(|info| info.stores().next());
                 let key = (shard, revision, preferred);
                 // A leader that lacks a new map still prefers another store.
                 if map.epoch == earlier_epoch {
-                    first_terms.entry(key).or_insert(term);
+                    first_terms.entry(key).or_insert(present);
                 }
-                if let Some(first) = first_terms.get(&key).filter(|&first| term > first + 1) {
+                if let Some(first) = first_terms.get(&key).filter(|&&first| !present.is_at_rest(first)) {
+                    let [first, term] = [first.term, present.term];
                     return self.report(&format!("the term of {shard} keeps rising, from {first} to {term}"));
                 }
             }
         }
     }
 
-    /// Returns the highest term on a sound node of each settled shard that has a sound majority.
-    fn terms(&self) -> BTreeMap<Revision, u64> {
+    /// Returns what the sound nodes know of each settled shard that has a sound majority.
+    fn leaderships(&self) -> BTreeMap<Revision, Leadership> {
         let map = self.cluster.map();
         let promise = self.cluster.checker.promise();
         let mut views = self.cluster.views();
         views.retain(|view| promise.is_sound(view.id.node));
-        let term = |id| views.iter().flat_map(|view| &view.shards).filter(|it| it.shard == id).map(|it| it.term).max();
+        let leadership = |id| {
+            let replicas = views.iter().flat_map(|view| &view.shards).filter(|it| it.shard == id);
+            replicas.map(|it| Leadership { term: it.term, is_sound: it.role == Role::Leader }).max()
+        };
         let settled = map.shards.iter().filter(|it| it.state == ShardState::Settled && promise.has_majority(&map, it));
-        settled.filter_map(|shard| Some(((shard.id, shard.revision), term(shard.id)?))).collect()
+        settled.filter_map(|shard| Some(((shard.id, shard.revision), leadership(shard.id)?))).collect()
     }
 
     /// Demands that no move, repair or split stands still while it could go on.
@@ -387,5 +392,36 @@ impl Phase {
             let sound = peers.iter().filter(|peer| promise.is_sound(peer.node)).count();
             sound >= count && 2 * sound > peers.len()
         })
+    }
+}
+
+/// The highest term of a shard, and whether a sound node leads in it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Leadership {
+    term: u64,
+    is_sound: bool,
+}
+
+impl Leadership {
+    /// Returns whether one return to the preferred leader explains the terms since `first`. A fault may show late, so
+    /// a leader on a faulty node may also leave once, but must not return.
+    fn is_at_rest(self, first: Leadership) -> bool {
+        let has_left_fault = self.is_sound && !first.is_sound;
+        self.term <= first.term + 1 + u64::from(has_left_fault)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Leadership;
+
+    #[test]
+    fn canary_leaders_that_keep_changing_are_not_at_rest() {
+        let is_at_rest = |was_sound, is_sound, terms: u64| {
+            Leadership { term: 5 + terms, is_sound }.is_at_rest(Leadership { term: 5, is_sound: was_sound })
+        };
+        assert!(is_at_rest(true, true, 1) && is_at_rest(false, true, 2));
+        assert!(!is_at_rest(true, true, 2) && !is_at_rest(true, false, 2));
+        assert!(!is_at_rest(false, false, 2) && !is_at_rest(false, true, 3));
     }
 }
