@@ -195,18 +195,30 @@ impl Monitor {
     ///
     /// That is the round trip to the nearest other node. A single slow link has no guilty end, but transactions cross
     /// it while both ends lead. The end that is demoted therefore takes the blame, or else the one with the higher ID.
+    ///
+    /// The heartbeats of a node with a saturated link are seconds old, and do not show its fault yet. This store then
+    /// takes no blame for that link if a near peer has a link as slow, because the far end explains both.
     fn network_ns(&self, own: NodeId) -> u64 {
         let heard = || self.peers.iter().filter(|(store, peer)| store.node != own && peer.state().is_some());
         // A peer with a stalled link may send no echoes, so its round trip is the last choice.
         let nearest = heard().map(|(_, peer)| peer).min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
         let nearest_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
+        let has_link_as_slow = |peer: &Peer, round_trip_ns| {
+            peer.heartbeat().and_then(|heartbeat| heartbeat.commit_ns).is_some_and(|ns| 2 * ns >= round_trip_ns)
+        };
+        let is_far_end_guilty = |far: &Peer| {
+            let mut near = self.fit_peers().filter(|peer| is_very_slow(far.round_trip_ns, Some(peer.round_trip_ns)));
+            !has_link_as_slow(far, far.round_trip_ns) && near.any(|peer| has_link_as_slow(peer, far.round_trip_ns))
+        };
         let is_to_blame = |(store, peer): &(&StoreId, &Peer)| {
             let is_preferred = |state: &&StoreState| (state.is_demoted, store.node) < (self.state.is_demoted, own);
             let fit = peer.state().filter(|state| state.priority == Priority::Fit && !peer.is_stalled());
             let peer_ns = fit.filter(is_preferred).map(|state| state.delay_ns.saturating_sub(state.sync_ns));
-            is_very_slow(peer.round_trip_ns, peer_ns.map(|ns| ns.max(nearest_ns)))
+            is_very_slow(peer.round_trip_ns, peer_ns.map(|ns| ns.max(nearest_ns))) && !is_far_end_guilty(peer)
         };
-        heard().filter(is_to_blame).map(|(_, peer)| peer.round_trip_ns).fold(nearest_ns, u64::max)
+        // Behind a saturated link, echoes are so rare that the averages would follow the growing queue only slowly.
+        let awaited_ns = heard().map(|(_, peer)| peer.round_trip_ns.max(peer.unechoed_ns())).min().unwrap_or(0);
+        heard().filter(is_to_blame).map(|(_, peer)| peer.round_trip_ns).fold(nearest_ns.max(awaited_ns), u64::max)
     }
 
     /// Updates the delays that the store reports, and returns the priority that follows from its speed alone.
@@ -402,15 +414,52 @@ impl Monitor {
 mod tests {
     use super::*;
 
+    /// Delivers `heartbeat` and the probes of `peer` just before the next tick.
+    fn hear(monitor: &mut Monitor, peer: StoreId, heartbeat: StoreHeartbeat) {
+        monitor.on_heartbeat(monitor.ticked_ns + 100 * MS, peer, heartbeat);
+        monitor.on_link_data(peer, Link::Append, false);
+        monitor.on_link_data(peer, Link::Bulk, false);
+    }
+
+    /// Returns the priority of node 2 after 2.5 s. The nodes 1 and 3 have the round trips, or send no echoes, and
+    /// report the commit times.
+    fn priority_beside(round_trips_ms: [Option<u64>; 2], commits_ms: [u64; 2]) -> Priority {
+        let peers = [1, 3].map(|node| StoreId::new(node, 0));
+        let mut monitor = Monitor::new(0);
+        for tick in 100..125 {
+            let now_ns = tick * 100 * MS;
+            monitor.ticked_ns = now_ns - 100 * MS;
+            for (at, peer) in peers.into_iter().enumerate() {
+                let echo_ns = round_trips_ms[at].map_or(0, |ms| now_ns - ms * MS);
+                let commit_ns = Some(commits_ms[at] * MS);
+                hear(&mut monitor, peer, StoreHeartbeat { echo_ns, commit_ns, ..StoreHeartbeat::default() });
+            }
+            monitor.tick(now_ns, &peers.into(), Local { node: NodeId(2), ..Local::default() }, |_| false);
+        }
+        monitor.state().priority
+    }
+
+    #[test]
+    fn store_takes_the_blame_for_a_slow_link_unless_the_far_end_is_slow_to_another_peer_too() {
+        let round_trips_ms = [Some(2_000), Some(1)];
+        assert_eq!(priority_beside(round_trips_ms, [1, 1]), Priority::Slow);
+        assert_eq!(priority_beside(round_trips_ms, [2_000, 2_000]), Priority::Slow);
+        assert_eq!(priority_beside(round_trips_ms, [1, 2_000]), Priority::Fit);
+    }
+
+    #[test]
+    fn store_is_slow_if_it_waits_for_the_echoes_of_all_peers() {
+        assert_eq!(priority_beside([None, Some(1)], [1, 1]), Priority::Fit);
+        assert_eq!(priority_beside([None, None], [1, 1]), Priority::Slow);
+    }
+
     /// Ticks for `seconds` with a loop lag of `lag_ms`, beside a peer whose delay is 40 ms.
     fn run(monitor: &mut Monitor, seconds: u64, lag_ms: u64) {
         let peer = StoreId::new(2, 0);
         let state = StoreState { delay_ns: 40 * MS, ..StoreState::default() };
         for _ in 0..10 * seconds {
             let now_ns = monitor.ticked_ns + 100 * MS;
-            monitor.on_heartbeat(now_ns, peer, StoreHeartbeat { state: state.clone(), ..StoreHeartbeat::default() });
-            monitor.on_link_data(peer, Link::Append, false);
-            monitor.on_link_data(peer, Link::Bulk, false);
+            hear(monitor, peer, StoreHeartbeat { state: state.clone(), echo_ns: now_ns, ..StoreHeartbeat::default() });
             monitor.tick(now_ns, &[peer].into(), Local { lag_ns: lag_ms * MS, ..Local::default() }, |_| false);
         }
     }

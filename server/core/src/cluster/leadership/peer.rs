@@ -19,6 +19,8 @@ use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat, StoreState
 const SILENT_TICKS: u32 = 12;
 /// The ticks between two probes of the append and bulk links.
 const PROBE_TICKS: u32 = 4;
+/// The most ticks between two echoes on a sound link. The ticks of both stores have jitter.
+const ECHO_TICKS: u32 = 3;
 /// The average time between two ticks.
 const TICK_NS: u64 = 120 * MS;
 /// The ticks between two probes that fill an Ethernet packet. A wrong MTU is then found within about 2 s.
@@ -134,6 +136,11 @@ impl Peer {
         // The heartbeat that leaves together with a probe may arrive on either side of it.
         let late_ticks = heartbeats.unwrap_or(0).saturating_sub(PROBE_TICKS + 1);
         u64::from(late_ticks.min(SILENT_TICKS)) * TICK_NS
+    }
+
+    /// Returns the time for which an echo is overdue, up to that after which a silent link has stalled.
+    pub fn unechoed_ns(&self) -> u64 {
+        u64::from(self.unechoed_ticks.min(SILENT_TICKS).saturating_sub(ECHO_TICKS)) * TICK_NS
     }
 
     /// Returns the echo for a heartbeat at this tick, or 0 unless the peer was heard since the previous one.
