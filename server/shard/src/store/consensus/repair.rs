@@ -7,6 +7,7 @@
 mod replace;
 
 use crate::store::consensus::replica::Repair;
+use crate::store::consensus::snapshot::IncomingSnapshot;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::Slot;
 use ringkv_wire::ids::{MemberId, Now};
@@ -29,7 +30,11 @@ impl SnapshotHandler<'_> {
         let awaits_reply =
             |repair: &&Repair| repair.request_id > 0 && now.boot_ns < repair.requested_ns + REQUEST_TIMEOUT_NS;
         let requested = self.shards.iter().map(|state| &state.replica.repair).filter(awaits_reply).count();
-        let mut running = self.snapshots.incoming_for_voters() + requested;
+        // A transfer from an unfit store may never end, and must not block the request for a better source.
+        let counts = |incoming: &&IncomingSnapshot| {
+            !incoming.is_move && !self.env.unfit_peers.contains_key(&incoming.from.store)
+        };
+        let mut running = self.snapshots.incoming.values().filter(counts).count() + requested;
         for slot in self.shards.slots() {
             self.raft().check_corruption(slot);
             self.update_flushed_index(slot);
@@ -51,14 +56,14 @@ impl SnapshotHandler<'_> {
     fn request_repair(&mut self, now: Now, slot: Slot) -> bool {
         let state = &self.shards[slot];
         let me = state.replica.raft.id();
-        let busy = state.replica.is_busy() || self.snapshots.incoming.contains_key(&state.key());
-        if busy || now.boot_ns < state.replica.repair.next_request_ns {
+        if state.replica.is_busy() || now.boot_ns < state.replica.repair.next_request_ns {
             return false;
         }
         let leader = state.replica.raft.leader().filter(|&leader| leader != me);
         let voters = state.replica.raft.config().1.voters.iter().copied();
         let others = voters.filter(|&voter| voter != me && Some(voter) != leader);
         let mut peers: Vec<MemberId> = leader.into_iter().chain(others).collect();
+        peers.retain(|&peer| self.would_fetch_from(now, state.key(), peer));
         // A hung disk offers tables that it cannot send. It may still have the only intact ones.
         let is_fit = |peer: &MemberId| !self.env.unfit_peers.contains_key(&peer.store);
         if state.replica.repair.attempts < FIT_PEER_ATTEMPTS && peers.iter().any(is_fit) {

@@ -74,11 +74,6 @@ impl SnapshotTransfers {
         self.incoming.values().map(|incoming| &incoming.receiver).chain(kept).map(|it| it.received_bytes()).sum()
     }
 
-    /// Returns the number of incoming transfers that are not moves.
-    pub(super) fn incoming_for_voters(&self) -> usize {
-        self.incoming.values().filter(|incoming| !incoming.is_move).count()
-    }
-
     /// Returns the bytes that the replica `key` has of the snapshot that it is fetching, and the snapshot's size.
     pub(crate) fn incoming_progress(&self, key: ReplicaKey) -> Option<(u64, u64)> {
         self.incoming.get(&key).map(IncomingSnapshot::progress)

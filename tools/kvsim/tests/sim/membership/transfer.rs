@@ -198,6 +198,23 @@ fn move_starts_again_if_its_source_stays_down() {
     scene.verify(180);
 }
 
+#[test]
+fn repair_leaves_a_source_that_fails_during_the_transfer() {
+    let harness = Setup { limits: limits(0), ..Setup::default() }.start();
+    (0..400).for_each(|n| harness.put_large(n));
+    harness.sleep(2_000);
+    let source = harness.leader(SHARD);
+    let corrupt = (source + 1) % 3;
+    harness.tables(corrupt).iter().for_each(|path| harness.corrupt_footer(corrupt, path));
+    harness.restart(corrupt, false);
+    assert!(harness.find_corruption(corrupt).is_some());
+    harness.await_received(harness.received() + 1);
+    harness.cluster.pause(source, true);
+    harness.sleep(1_000);
+    assert!(harness.find_corruption(corrupt).is_some(), "the transfer has ended before the fault");
+    assert!(harness.poll(5_000, || harness.find_corruption(corrupt).is_none()));
+}
+
 /// A restarted node needs a snapshot of all 8 shards, while 2 moves to a new node are paused.
 #[test]
 #[ignore = "run by .ci/long scripts"]

@@ -36,10 +36,14 @@ impl SnapshotHandler<'_> {
         let replica = &mut self.shards[slot].replica;
         let wants_tables = std::mem::take(&mut replica.repair.has_refused_committed) || replica.repair.is_discarded;
         let is_due = wants_tables && now.boot_ns >= replica.repair.next_request_ns;
-        if !is_due || replica.is_busy() || replica.is_stopped() || self.snapshots.is_receiving(key) {
+        if !is_due || replica.is_busy() || replica.is_stopped() {
             return;
         }
         let Some(leader) = replica.raft.leader().filter(|_| !replica.is_leader()) else { return };
+        if !self.would_fetch_from(now, key, leader) {
+            return;
+        }
+        let replica = &mut self.shards[slot].replica;
         let index = match replica.repair.discarded_for {
             Some((offered_index, _)) => offered_index,
             None if replica.repair.is_discarded => replica.wal_flushed_index,

@@ -44,7 +44,7 @@ pub(in crate::store::consensus) struct IncomingSnapshot {
     /// The task that writes chunks holds a second reference.
     pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<StoreDisk>>,
     /// Whether the rate limit and the pause apply.
-    pub(super) is_move: bool,
+    pub(in crate::store::consensus) is_move: bool,
     /// Whether the transfer goes on while the store is low on space.
     uses_reserve: bool,
     pub(super) round: Round,
@@ -116,11 +116,7 @@ impl SnapshotHandler<'_> {
         if !replica.raft.needs_snapshot(index, index_term) && !self.can_repair_from(slot, index, index_term) {
             return self.send_not_needed(slot, from, snapshot, index);
         }
-        // A fast transfer may itself have made its sender unfit, and would do the same to the next one.
-        let is_too_slow = running.is_some_and(|old| {
-            let expected_bytes = now.boot_ns.saturating_sub(old.started_ns) / SLOW_NS_PER_BYTE;
-            self.is_fitter(from, old.from) && old.received_bytes < expected_bytes
-        });
+        let is_too_slow = running.is_some() && self.would_fetch_from(now, key, from);
         // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence.
         if is_too_slow || running.is_some_and(|old| old.from == from || now.boot_ns >= old.heard_ns + DISPLACE_NS) {
             self.abort_snapshot(now, key);
@@ -183,6 +179,16 @@ impl SnapshotHandler<'_> {
         };
         self.snapshots.incoming.insert(key, incoming);
         self.snapshots.tick_by(now.boot_ns);
+    }
+
+    /// Returns whether the replica has no transfer, or one that is slow and whose sender is less fit than `source`.
+    pub(in crate::store::consensus) fn would_fetch_from(&self, now: Now, key: ReplicaKey, source: MemberId) -> bool {
+        self.snapshots.incoming.get(&key).is_none_or(|old| {
+            // A fast transfer may itself have made its sender unfit, and would do the same to the next one.
+            let expected_bytes = now.boot_ns.saturating_sub(old.started_ns) / SLOW_NS_PER_BYTE;
+            let is_slow = old.complete_ns.is_none() && old.received_bytes < expected_bytes;
+            is_slow && self.is_fitter(source, old.from)
+        })
     }
 
     pub(super) fn is_fitter(&self, one: MemberId, other: MemberId) -> bool {
