@@ -78,7 +78,8 @@ impl Demotion {
 /// best.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fitness {
-    priority: Priority,
+    /// The store's priority as a leader.
+    pub priority: Priority,
     is_demoted: bool,
 }
 

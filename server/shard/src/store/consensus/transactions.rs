@@ -16,12 +16,14 @@ pub(super) use waits::Waiting;
 use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
+use ringkv_core::link_health::LinkHealth;
 use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Counts, OldestLock, Origin, Reply, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
+use ringkv_wire::msg::heartbeat::Priority;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::Record;
@@ -425,7 +427,12 @@ impl TransactionHandler<'_> {
         let links = &self.net.links;
         let leader_hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
         let routes = &mut self.consensus.transactions.routes;
-        let health = |store| links.health(store);
+        // A slow relay delivers seconds late. That looks like a silent leader, and would keep the messages on relays.
+        let is_slow = |store| self.env.unfit_peers.get(&store).is_some_and(|it| it.priority == Priority::Slow);
+        let health = |store| match links.health(store) {
+            LinkHealth::Up if is_slow(store) => LinkHealth::Suspect,
+            health => health,
+        };
         let route = if leader_hint == Some(me) {
             Some(Route::direct(me))
         } else {
