@@ -13,13 +13,14 @@ use std::rc::Rc;
 
 /// Makes each peer say that it is fit, and that its links work without delay.
 struct BlankHeartbeats {
+    host: VirtualHost,
     hides_conditions: bool,
 }
 
 impl Flaw for BlankHeartbeats {
     fn on_heartbeat(&self, heartbeat: &mut StoreHeartbeat) {
         heartbeat.is_link_stalled = false;
-        heartbeat.echo_ns = 0;
+        heartbeat.echo_ns = self.host.boot_ns();
         heartbeat.state = StoreState::default();
     }
 
@@ -44,7 +45,9 @@ fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught(
             Options { nodes: Some(3), stores: Some(1), ops_per_s: Some(10), ..Options::only([Feature::Progress]) };
         let options = Options { seconds: Some(1), shards: Some(4), until_ns, ..small };
         let is_caught = |seed| {
-            let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
+            let runner = flawed_runner(Box::new(move |ctx| {
+                Rc::new(BlankHeartbeats { host: ctx.host.clone(), hides_conditions })
+            }));
             let violations = kvsim::sim::run_with(seed, &options, runner).violations;
             let is_expected = |it: &String| it.contains("began fails") && it.contains(expected);
             violations.iter().any(is_expected) && kvsim::sim::run(seed, &options).violations.is_empty()

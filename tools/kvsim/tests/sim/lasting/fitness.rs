@@ -90,7 +90,7 @@ fn eventual_gets_in_flight_leave_a_coordinator_whose_links_to_its_peers_stall() 
     let (harness, n) = start_with_coordinator();
     // The slow network raises the coordinator's commit time, and so its wait for the other owners.
     inject(&harness, n, LastingFault::SlowNetwork(450), 30_000);
-    harness.sleep(2_200);
+    harness.sleep(1_500);
     inject(&harness, n, LastingFault::Filter(Direction::Both, PacketFilter::Above(0)), 30_000);
     let timed_get = |number: u64| {
         let key = harness.caller.eventual(harness.keyspace, "key").timeout_ms(20_000);
