@@ -19,7 +19,7 @@ pub(super) const MAPPINGS_MAX: usize = 4096;
 
 static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
-/// A private file mapping that counts toward [`MAPPINGS_MAX`].
+/// A private file mapping that counts toward the limit of the process.
 ///
 /// It is writable only because loading then copies its pages. A shared page would follow another program's write to the
 /// file after the verification, and a changed filter would report stored keys as absent.

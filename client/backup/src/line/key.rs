@@ -89,7 +89,7 @@ fn is_printable(text: &str) -> bool {
     !text.contains(char::is_control)
 }
 
-/// Reverses [`write_escaped`]. An unknown escape is an error.
+/// Reverses the escapes of [`key_text`]. An unknown escape is an error.
 pub fn unescape(mut text: &[u8]) -> anyhow::Result<Bytes> {
     let mut bytes = Vec::new();
     loop {

@@ -51,7 +51,7 @@ pub fn ok(out: &mut Vec<u8>) {
     simple(out, "OK");
 }
 
-/// Like [`text`], with the name of a `format`, which is cut or padded to 3 bytes.
+/// Appends a verbatim string, or a bulk string in RESP2. The name of its `format` is cut or padded to 3 bytes.
 pub fn verbatim(out: &mut Vec<u8>, version: Version, format: &[u8], text: &[u8]) {
     match version {
         Version::Two => bulk(out, text),
