@@ -77,7 +77,7 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
     launcher.start(session, readers, Some(leases))
 }
 
-/// What the calls of all drivers of a client record for its log and its spans.
+/// The state for spans and for the log that all drivers of a client share.
 #[derive(Default)]
 pub(crate) struct Shared {
     pub names: KeyspaceNames,

@@ -371,7 +371,7 @@ impl CallSender {
         Arc::ptr_eq(&self.0, &other.0) || self.0.0.shared.names.covers(keyspace)
     }
 
-    /// Returns what the client has lost.
+    /// Returns the nodes and locks that the client has lost.
     pub(crate) fn outages(&self) -> &super::Outages {
         &self.0.0.shared.outages
     }

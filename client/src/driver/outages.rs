@@ -10,7 +10,7 @@ use std::sync::Mutex;
 /// The number of losses that a client remembers. A node that has left, or a lock of one job, never returns.
 const SUBJECTS_MAX: usize = 1_024;
 
-/// What a client can lose. Locks sort first, so they are forgotten first.
+/// A node or a lock that a client can lose. Locks sort first, so they are forgotten first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Lock(KeyspaceId, Bytes),
@@ -26,7 +26,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// What a client has lost. All its drivers share the set, because each has its own connections to a node.
+/// The nodes and locks that a client has lost. Its drivers share the set, because each connects to every node itself.
 #[derive(Default)]
 pub(crate) struct Outages(Mutex<BTreeSet<Subject>>);
 

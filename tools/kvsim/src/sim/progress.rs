@@ -263,7 +263,7 @@ impl Phase {
         }
     }
 
-    /// Returns what the sound nodes know of each settled shard that has a sound majority.
+    /// Returns the newest leadership among the sound nodes, for each settled shard that has a sound majority.
     fn leaderships(&self) -> BTreeMap<Revision, Leadership> {
         let map = self.cluster.map();
         let promise = self.cluster.checker.promise();
