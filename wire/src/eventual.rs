@@ -87,13 +87,13 @@ impl EventualPool {
     /// staying owners alone must be able to reach that majority.
     pub fn majority_of(&self, shard: &ShardInfo) -> u8 {
         let staying = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying).count();
-        self.majority().max(staying.min(shard.previous().count() / 2 + 1) as u8)
+        self.majority().max(staying.min(shard.counted_owners().count() / 2 + 1) as u8)
     }
 
     /// Returns the R of a read that names none. A cluster with fewer nodes than the keyspace's R reads from all owners.
     pub fn read_quorum(&self, setting: EventualSetting, shard: &ShardInfo) -> u8 {
         match setting.read_quorum {
-            Some(quorum) => quorum.min(self.owners.max(shard.previous().count() as u8)),
+            Some(quorum) => quorum.min(self.owners.max(shard.counted_owners().count() as u8)),
             None => self.majority_of(shard),
         }
     }

@@ -92,4 +92,20 @@ impl ShardInfo {
     pub fn previous(&self) -> impl Iterator<Item = &ReplicaInfo> + Clone {
         self.replicas.iter().filter(|replica| replica.role != ReplicaRole::Joining)
     }
+
+    /// Returns the leaver of an eventual shard that shrinks from 2k owners to 2k - 1. It does not count toward R and W.
+    ///
+    /// Each earlier majority includes k of the staying owners, so any k of those overlap with it. The shard thus
+    /// tolerates as many faults during the move as after it.
+    pub fn uncounted_leaver(&self) -> Option<&ReplicaInfo> {
+        let is_even = self.replicas.len().is_multiple_of(2);
+        let has_newcomer = self.previous().count() < self.replicas.len();
+        self.replicas.iter().find(|replica| is_even && !has_newcomer && replica.role == ReplicaRole::Leaving)
+    }
+
+    /// Returns the established owners of an eventual shard that count toward R and W.
+    pub fn counted_owners(&self) -> impl Iterator<Item = &ReplicaInfo> {
+        let leaver = self.uncounted_leaver();
+        self.previous().filter(move |&replica| Some(replica) != leaver)
+    }
 }

@@ -48,7 +48,8 @@ pub(super) fn assess_shard(
     let read_quorum = settings(map, shard.id.pool()).map(|setting| pool.read_quorum(setting, shard)).max();
     let wanted = inputs.wanted_replicas(shard.id);
     let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
-    let (mut state, cause) = match serving().count() {
+    let is_counted = |store| shard.uncounted_leaver().is_none_or(|leaver| leaver.store != store);
+    let (mut state, cause) = match serving().filter(|replica| is_counted(replica.store)).count() {
         0 if replicas.iter().any(|it| it.problem == Some(Cause::Damaged)) => {
             (ShardState::Unavailable, Some(Cause::NoIntactReplica))
         }

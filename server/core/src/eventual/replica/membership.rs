@@ -39,6 +39,8 @@ pub(super) struct Membership {
     /// This replica's role, or `None` if the map does not list it.
     pub role: Option<ReplicaRole>,
     pub owners: Vec<Owner>,
+    /// The leaver that does not count toward R and W. It may be this replica.
+    pub uncounted: Option<MemberId>,
     /// The log entry that completed this replica's part in the move of this revision.
     done_index: Option<u64>,
     /// The first revision under which this process knew the replica to be stopped.
@@ -91,6 +93,7 @@ impl<T> Replica<T> {
             }
         };
         membership.owners = others.map(owner).collect();
+        membership.uncounted = info.uncounted_leaver().map(ReplicaInfo::member);
         membership.role = cx.map.replica_on(info, me.store).filter(|info| info.id == me.replica).map(|info| info.role);
         membership.offer_due_ns = if membership.role.is_none() { 0 } else { u64::MAX };
         membership.done_index.take_if(|_| is_new_revision);

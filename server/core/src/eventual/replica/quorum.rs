@@ -91,10 +91,12 @@ impl<T> Replica<T> {
             return Err(Status::BadQuorum);
         }
         let shard = map.shard(self.shard).ok_or(Status::Moved)?;
-        // While the pool shrinks to one owner, two majorities of one overlap only if both include the owner that stays.
+        // Two majorities of one overlap only if both include the owner that stays.
         let needs_staying_owner = self.membership.role != Some(ReplicaRole::Staying)
             && self.membership.owners.iter().any(|owner| owner.role == ReplicaRole::Staying);
-        let majority = || eventual.majority_of(shard).max(1 + u8::from(needs_staying_owner));
+        // A coordinator always counts its own copy, so the uncounted leaver needs one more.
+        let is_uncounted = self.membership.uncounted == Some(self.me);
+        let majority = || (eventual.majority_of(shard) + u8::from(is_uncounted)).max(1 + u8::from(needs_staying_owner));
         let default = match request.operations {
             Operations::Inspect(_) => return Ok((setting.resolve, 1)),
             Operations::Get(_) | Operations::Scan(_) if setting.read_quorum.is_none() => majority(),
@@ -113,6 +115,17 @@ impl<T> Replica<T> {
             due_ns: 0,
             has_counted: false,
         };
-        (self.membership.role.unwrap_or(ReplicaRole::Leaving), self.membership.owners.iter().map(target).collect())
+        let owners = self.membership.owners.iter().filter(|owner| Some(owner.member) != self.membership.uncounted);
+        (self.membership.role.unwrap_or(ReplicaRole::Leaving), owners.map(target).collect())
+    }
+
+    /// Returns whether this replica counts toward the R or W of `coordinator`.
+    ///
+    /// A coordinator that was removed by force may not know that yet. Its quorum need not overlap with those of the
+    /// present owners. A replica's ID is the epoch that has placed it, which tells it from a newcomer of a later map.
+    pub(super) fn counts_for(&self, coordinator: MemberId) -> bool {
+        let is_owner = self.membership.owners.iter().any(|owner| owner.member == coordinator);
+        let is_removed = !is_owner && coordinator.replica.0 <= self.membership.revision;
+        !is_removed && self.check_serving().is_ok()
     }
 }

@@ -11,7 +11,7 @@ use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Message, Summary};
 use ringkv_wire::eventual::request::{OpResult, Operations, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
-use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Now, Position, StoreId};
+use ringkv_wire::ids::{ClusterId, KeyspaceId, MemberId, NodeId, Now, Position, ReplicaId, StoreId};
 use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
@@ -188,17 +188,48 @@ fn arbitrary_messages_cause_no_panic() {
     (0..300).for_each(|seed| run(seed, &map));
 }
 
-#[test]
-fn refused_updates_of_a_large_object_count_toward_the_work_of_a_request() {
-    let map = &map();
-    let shard = &map.shards[0];
+/// Returns the first owner of the first shard, which is established and empty.
+fn first_owner(cx: &mut Step<'_, ()>) -> Replica<()> {
+    let shard = &cx.map.shards[0];
     let checkpoint = (Replica::<()>::first_checkpoint(Actor(7), true), 0);
     let member = shard.replicas[0].member();
     let mut replica = Replica::recover((shard.id, member), (Position(0), Position(u32::MAX)), checkpoint, 0);
+    replica.follow_map(cx);
+    replica
+}
+
+#[test]
+fn owner_completes_no_quorum_for_a_coordinator_that_was_removed() {
+    let mut map = map();
+    let removed = map.shards[0].replicas.pop().expect("three replicas").member();
+    let listed = map.shards[0].replicas[1].member();
+    // The owner's map may lag behind that of a newcomer.
+    let newcomer = MemberId { replica: ReplicaId(map.shards[0].revision + 1), ..removed };
+    for (from, counts) in [(listed, true), (newcomer, true), (removed, false)] {
+        let out = &mut Effects::default();
+        let mut cx = context(Now { boot_ns: 0, wall_ms: 1 }, 0, &map, out);
+        let mut replica = first_owner(&mut cx);
+        for body in [Body::Replicate(Vec::new()), Body::Compare(Vec::new())] {
+            let message = Message { shard: map.shards[0].id, from: from.replica, to: listed.replica, id: 1, body };
+            replica.step(&mut cx, Input::Peer(from.store, message), Vec::new());
+        }
+        replica.journal_mut().seal(cx.out);
+        replica.on_durable(&mut cx, replica.journal().last_index());
+        let votes = out.actions.iter().filter(|action| {
+            let Action::Send(_, Message { body, .. }) = action else { return false };
+            matches!(body, Body::Stored { counts: true } | Body::Differences { .. })
+        });
+        assert_eq!(votes.count(), if counts { 2 } else { 0 }, "{from:?}");
+    }
+}
+
+#[test]
+fn refused_updates_of_a_large_object_count_toward_the_work_of_a_request() {
+    let map = &map();
     let now = Now { boot_ns: 0, wall_ms: 1 };
     let out = &mut Effects::default();
     let mut cx = context(now, 0, map, out);
-    replica.follow_map(&mut cx);
+    let mut replica = first_owner(&mut cx);
 
     // Each of the refused updates copies the object that the first one has written.
     let mut updates = vec![("a".into(), Update::Increment(1)); 1_024];

@@ -2,15 +2,17 @@
 
 use super::fitness::{inject_for_everyone, joining};
 use super::{failed_puts, inject, problems, setup};
-use crate::harness::{SHARD, Setup};
+use crate::harness::eventual::{NAME, blind_put};
+use crate::harness::{Harness, SHARD, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
 use kvsim::world::net::PacketFilter;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
+use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::hello::Link;
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
-use ringkv_wire::ring::topology::ShardState;
+use ringkv_wire::ring::topology::{ReplicaRole, ShardState};
 
 /// Outlasts each test.
 const FAULT_MS: u64 = 300_000;
@@ -63,6 +65,47 @@ fn eventual_move_does_without_an_owner_whose_links_stay_stalled() {
         let is_settled = || harness.shard().state == ShardState::Settled && !harness.is_owner(drained);
         assert!(harness.poll(MOVE_MS, is_settled), "{:?}", harness.shard());
         assert_eq!(harness.stored(newcomer, "key"), ["value"]);
+    }
+}
+
+/// Starts to shrink an eventual pool from 4 owners to 3. Returns the staying owners, and then the leaver.
+fn shrink_from_four() -> (Harness, [NodeId; 4]) {
+    let harness = Setup { nodes: 4, owners: 4, ..Setup::eventual() }.start();
+    harness.admin(Command::AlterKeyspace { name: NAME.into(), replicas: 3, whole_pool: true });
+    assert!(harness.run_until(MOVE_MS, || harness.shard().state == ShardState::Moving));
+    let mut replicas = harness.shard().replicas;
+    replicas.sort_by_key(|replica| replica.role == ReplicaRole::Leaving);
+    (harness, std::array::from_fn(|at| replicas[at].store.node))
+}
+
+#[test]
+fn shrinking_eventual_pool_serves_with_a_majority_of_its_staying_owners() {
+    let (harness, [_, _, hung, leaver]) = shrink_from_four();
+    inject(&harness, harness.machine(hung), LastingFault::HungDisk, FAULT_MS);
+    harness.wait_until("the leaver has stopped", || harness.phase(leaver) == Some(Phase::Stopped));
+    harness.sleep(5_000);
+    let key = harness.key("k0").strict();
+    let writer = key.clone();
+    let written = harness.run(async move { writer.update(blind_put("value")).await }).expect("the write is applied");
+    assert_eq!((written.copies, written.quorum), (2, 2));
+    assert_eq!(harness.values(&key), ["value"]);
+    assert_eq!(harness.scan(&key), Some(vec!["value".into()]));
+    assert_eq!(harness.shard().state, ShardState::Moving);
+}
+
+#[test]
+fn leaver_of_a_shrinking_eventual_pool_completes_no_quorum() {
+    for is_coordinator in [false, true] {
+        let (harness, [staying, first_down, second_down, leaver]) = shrink_from_four();
+        // The leaver goes on serving, because no pull reaches it.
+        let no_pulls = LastingFault::Filter(Direction::Both, PacketFilter::Of(Link::Bulk));
+        inject(&harness, harness.machine(leaver), no_pulls, FAULT_MS);
+        harness.sleep(300);
+        harness.kill(first_down);
+        harness.kill(second_down);
+        let key = harness.key("k0").via(if is_coordinator { leaver } else { staying }).timeout_ms(300);
+        assert!(harness.run(async move { key.get().await }).is_err());
+        assert_eq!(harness.phase(leaver), Some(Phase::Established));
     }
 }
 

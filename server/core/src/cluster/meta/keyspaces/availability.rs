@@ -157,5 +157,5 @@ fn has_quorum(
     // A leaver cannot stand in for the last owner that stays.
     let staying = || shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying);
     let lacks_staying = staying().next().is_some() && !staying().any(&works);
-    !lacks_staying && shard.previous().filter(|replica| works(replica)).count() >= needed.into()
+    !lacks_staying && shard.counted_owners().filter(|replica| works(replica)).count() >= needed.into()
 }
