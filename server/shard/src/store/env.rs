@@ -93,6 +93,11 @@ impl Env {
         self.spawn(self.read_timer.time(task));
     }
 
+    /// Like [`Self::spawn_read`], for a task that reads many blocks in sequence. Only a long wait for one counts.
+    pub(super) fn spawn_scan(&self, task: impl Future<Output = TaskResult> + 'static) {
+        self.spawn(self.read_timer.clone().time_each_wait(task));
+    }
+
     /// Returns whether the store fails so often that others should take its replicas.
     pub(super) fn is_unreliable(&self) -> bool {
         self.failures.is_unreliable(self.timing.iteration_start().boot_ns, self.map.settings.replace_after_ms)

@@ -23,7 +23,7 @@ type Range = (Bytes, Option<Bytes>);
 impl EventualHandler<'_> {
     pub(super) fn start_scan(&mut self, key: ReplicaKey, Scan { ranges, is_salvage, purpose }: Scan) {
         let tree = self.shards.eventual[&key.shard].tree.clone();
-        self.env.spawn(async move {
+        self.env.spawn_scan(async move {
             Activity::Scan.enter();
             let rows = scan(&tree, &ranges, is_salvage).await.ok();
             TaskResult::Eventual(Box::new(EventualTaskResult::Scanned(key, purpose, rows)))

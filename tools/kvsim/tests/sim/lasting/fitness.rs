@@ -7,13 +7,16 @@ use kvsim::faults::lasting::{Direction, LastingFault, Reach};
 use kvsim::workload::Caller;
 use kvsim::workload::client::value;
 use kvsim::world::net::PacketFilter;
+use kvsim::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
+use ringkv_session::scan::ScanSpec;
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::topology::ReplicaRole;
 
 /// The time after the start of a fault from which every call must succeed.
@@ -65,10 +68,34 @@ fn start_with_coordinator() -> (Harness, usize) {
     (harness, n)
 }
 
+/// Starts a cluster with both kinds of keyspaces, whose reads miss the cache.
+fn start_uncached() -> Harness {
+    let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
+    start(Setup { resolve: Some(Resolve::Lww), limits, ..setup() })
+}
+
+#[test]
+fn slow_reads_are_found_if_only_scans_make_them() {
+    for (read_ms, problem) in [(60_000, "disk stalled"), (500, "slow disk")] {
+        let harness = start_uncached();
+        let keys = harness.keys("k", 100).into_iter();
+        harness.update_all(keys.map(|key| (key, Update::Assign(Some(value("row", 20_000))))));
+        harness.sleep(60_000);
+        let [owner, _, _] = harness.owners();
+        let n = harness.machine(owner);
+        harness.cluster.nodes[n].latency.set_slow_reads(100, read_ms * MS);
+        let key = harness.key("k0").via(owner).r(1);
+        let rng = SimRng::new(1, Stream::Eventual, 0);
+        harness.spawn(async move { key.scan(100, ScanSpec::new(KeyRange::all()), &rng).await });
+        harness.sleep(ADAPT_MS);
+        assert_eq!(leaders(&harness, n), 0, "{problem}");
+        wait_for_status(&harness, problem);
+    }
+}
+
 #[test]
 fn eventual_calls_leave_a_coordinator_whose_reads_hang() {
-    let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
-    let harness = start(Setup { resolve: Some(Resolve::Lww), limits, ..setup() });
+    let harness = start_uncached();
     let call = |n: usize, is_write: bool| {
         let key = harness.caller.eventual(harness.keyspace, &format!("k{n}")).timeout_ms(CALL_MS);
         let update = Update::Assign(Some(value(&n.to_string(), 20_000)));

@@ -169,7 +169,7 @@ impl ApplyHandler<'_> {
         self.counters.apply_loads += 1;
         // Each lookup sees the tree as of this call. Sorted keys that share a block also share its disk read.
         let gets: Vec<_> = missing.into_iter().map(|wanted| (tree.get(wanted.keyspace, &wanted.key), wanted)).collect();
-        self.env.spawn(async move {
+        self.env.spawn_scan(async move {
             let gets = stream::iter(gets).map(async |(get, wanted)| {
                 let stored = get.await?.map(|it| Stored::copy(it.version, it.expiry_ms, &it.value, wanted.bytes));
                 Ok(((wanted.keyspace, wanted.key), Loaded { applied, stored }))

@@ -114,7 +114,7 @@ impl TransactionHandler<'_> {
             let keyspace = lowest_keyspace(part);
             let bytes = part.bytes();
             let task = async move { TaskKind::Preflight { prepare, is_readable: unreadable.await.is_empty() } };
-            return self.env.spawn(transactions.task(state, keyspace, bytes, task));
+            return self.env.spawn_scan(transactions.task(state, keyspace, bytes, task));
         }
         let Some(leader) = transactions.leaders.get_mut(&state.shard) else { return };
         let Body::Prepare { waits, part, .. } = prepare.body else { return };

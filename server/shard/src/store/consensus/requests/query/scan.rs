@@ -190,7 +190,7 @@ impl QueryHandler<'_> {
         let limits = page_limits(&pending.request);
         let page = state.tree.reader().page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
-        self.env.spawn(async move {
+        self.env.spawn_scan(async move {
             Activity::Scan.enter();
             let encoded = encode(page, now_ms, locked).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
@@ -253,7 +253,7 @@ impl QueryHandler<'_> {
             return self.reject_page(&pending, Status::Busy);
         }
         self.queries.scans.running += 1;
-        self.env.spawn(async move {
+        self.env.spawn_scan(async move {
             Activity::Scan.enter();
             let range = &pending.request.range;
             let limits = page_limits(&pending.request);

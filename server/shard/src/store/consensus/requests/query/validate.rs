@@ -70,7 +70,7 @@ impl QueryHandler<'_> {
             let is_unchanged = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_all(std::future::ready).await;
             TaskKind::Validation { reply_to, header, is_unchanged }
         };
-        self.env.spawn(self.consensus.transactions.task(state, query.keyspace, bytes, task));
+        self.env.spawn_scan(self.consensus.transactions.task(state, query.keyspace, bytes, task));
     }
 
     pub(in crate::store::consensus) fn answer_validation(

@@ -220,7 +220,7 @@ impl QueryHandler<'_> {
             }
             Ok(collector.finish())
         };
-        self.env.spawn(async move {
+        self.env.spawn_scan(async move {
             let result = collect.await;
             TaskResult::RecordsRead(Box::new(RecordsRead { poll, result }))
         });
