@@ -10,6 +10,7 @@ use crate::world::net::Machine;
 use ringkv_session::{Call, Cause, Command, Completion, Error, EventualCall, EventualOp};
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId};
+use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::status::Status;
@@ -25,6 +26,10 @@ const CALL_MS: u64 = 3_000;
 const REST_MS: u64 = 20_000;
 /// The timeout of a promised call from then on, if the faulty nodes do not answer at all.
 const CALL_AT_REST_MS: u64 = 500;
+/// On slow links, a call may wait for this many bytes of other calls. More than that is overload.
+pub const TRANSFER_BYTES: usize = 4 * VALUE_BYTES_MAX;
+/// Only the workloads of slow links have values of this size.
+const LARGE_BYTES: usize = 1 << 20;
 /// The start of the keys that no transaction or lock uses. A call on such a key needs only its own shard.
 pub const PRIVATE_PREFIX: &str = "promise";
 
@@ -43,6 +48,8 @@ pub struct Promise {
     pub is_minority_silent: bool,
     /// The lasting faults and the latest status, for the message of a violation.
     pub situation: String,
+    /// The bytes that the leaders had to send for the large values of the ended calls. Retries do not count.
+    demanded_bytes: usize,
 }
 
 /// A call that must succeed, unless the faults change before it ends.
@@ -50,9 +57,15 @@ pub struct PromisedCall {
     description: String,
     shards: Vec<ShardId>,
     since_ns: u64,
+    demanded_bytes: usize,
 }
 
 impl Promise {
+    /// Counts a put or a reply of `bytes`, which a leader must send `copies` times.
+    pub fn count_demand(&mut self, bytes: usize, copies: usize) {
+        self.demanded_bytes += if bytes >= LARGE_BYTES { copies * bytes } else { 0 };
+    }
+
     /// Sets the nodes that have no fault. A change starts the bound anew.
     pub fn set_terms(&mut self, now_ns: u64, sound: BTreeSet<NodeId>, allowance_ms: u64) {
         if sound != self.sound || allowance_ms != self.allowance_ms {
@@ -142,10 +155,9 @@ impl Promise {
         // An owner that has failed and left still counts, so that the quorums overlap with earlier ones.
         let majority = map.eventual_pool(shard.id)?.majority();
         let quorum = call.quorum.or(default_quorum).unwrap_or(majority);
-        // A newcomer coordinates nothing until its move has ended, and moves have a bound of their own.
-        let is_newcomer =
-            |node| shard.replicas.iter().any(|it| it.store.node == node && it.role == ReplicaRole::Joining);
-        let has_coordinator = call.via.is_none_or(|node| self.is_sound(node) && !is_newcomer(node));
+        // A newcomer coordinates only after the hand-over, and a leaver only before. Moves have a bound of their own.
+        let is_moving = |node| shard.replicas.iter().any(|it| it.store.node == node && it.role != ReplicaRole::Staying);
+        let has_coordinator = call.via.is_none_or(|node| self.is_sound(node) && !is_moving(node));
         (has_coordinator && self.has_quorum(map, shard, quorum.into())).then_some(shard.id)
     }
 
@@ -183,7 +195,7 @@ impl Checker {
         let kind = kind_of(&call.command) + &call.level.map_or(String::new(), |level| format!(" ({level:?})"));
         let description =
             format!("{kind} with a timeout of {timeout_ms} ms, {elapsed_ms} ms after the last fault began");
-        Some(PromisedCall { description, shards, since_ns: promise.since_ns })
+        Some(PromisedCall { description, shards, since_ns: promise.since_ns, demanded_bytes: promise.demanded_bytes })
     }
 
     /// Returns whether `command` removes an element by a context whose writes no sound owner has.
@@ -201,8 +213,10 @@ impl Checker {
         if promise.since_ns != call.since_ns || !promise.covers(&self.newest_map(), &call.shards) {
             return;
         }
+        let is_overloaded = promise.demanded_bytes - call.demanded_bytes > TRANSFER_BYTES;
         drop(promise);
         match find_failure(completion, self.has_wrong_clocks()) {
+            Some(_) if is_overloaded => self.count("calls_failed_in_overload"),
             Some(failure) => {
                 self.report_broken_promise(&format!("{} fails on {client:?}: {failure}", call.description))
             }

@@ -77,6 +77,7 @@ const OWN: &[&str] = &[
     "pins_read_after_elections",
     "pins_read_after_splits",
     "promised_calls",
+    "calls_failed_in_overload",
     "read_snapshots",
     "read_snapshots_failed",
     "removed_stores_exited",

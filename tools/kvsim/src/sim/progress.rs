@@ -9,6 +9,7 @@ mod faults;
 mod probes;
 
 use super::{MS, Simulation};
+use crate::checker::promise::TRANSFER_BYTES;
 use crate::faults::lasting::LastingFault;
 use crate::plan::Feature;
 use crate::workload::processes::Clients;
@@ -22,7 +23,6 @@ use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
 use ringkv_core::raft::Role;
 use ringkv_wire::ids::{NodeId, ShardId};
-use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaRole, ShardInfo, ShardState};
 use ringkv_wire::store_status::Cause;
 use std::cell::RefCell;
@@ -37,8 +37,6 @@ const PHASE_NS: u64 = 40_000 * MS;
 const MOVE_NS: u64 = 25_000 * MS;
 /// Where all nodes are slow, each bound and each timeout grows by this many commit times.
 const SLOW_COMMITS: u64 = 20;
-/// On slow links, a call may wait for this many transfers of the largest value.
-const LARGE_TRANSFERS: u64 = 4;
 /// The longest turn that a dead client can leave behind.
 pub(super) const TURN_MS: u64 = 5_000;
 const POLL_NS: u64 = 100 * MS;
@@ -151,7 +149,7 @@ async fn follow_nodes(cluster: Rc<Cluster>, faults: Faults, until_ns: u64) {
 
 /// Returns the time for which the large values of other calls may occupy a slow link.
 fn transfer_ms(cluster: &Cluster) -> u64 {
-    cluster.plan.bandwidth.map_or(0, |bytes_per_s| LARGE_TRANSFERS * VALUE_BYTES_MAX as u64 * 1_000 / bytes_per_s)
+    cluster.plan.bandwidth.map_or(0, |bytes_per_s| TRANSFER_BYTES as u64 * 1_000 / bytes_per_s)
 }
 
 fn new_admin(cluster: &Cluster, group: TaskGroup) -> AdminClient {

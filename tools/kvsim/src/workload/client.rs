@@ -138,7 +138,14 @@ impl Client {
         count(1);
         let pauses = self.0.pauses.get();
         let pending = checker.begin_call(&call);
+        let put_bytes = if let Command::Put { value, .. } = &call.command { value.len() } else { 0 };
         let completion = self.run(call).await;
+        match &completion {
+            Completion::Write(Ok(_)) => checker.promise().count_demand(put_bytes, 2),
+            Completion::Get(Ok(Some(found))) => checker.promise().count_demand(found.value.len(), 1),
+            Completion::Query(Ok(reply)) => checker.promise().count_demand(reply.payload.len(), 1),
+            _ => {}
+        }
         count(-1);
         checker.end_call(pending, &completion);
         if let Some(promised) = promised.filter(|_| self.0.pauses.get() == pauses) {
