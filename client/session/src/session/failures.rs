@@ -11,9 +11,9 @@ use crate::conns::ConnKey;
 use crate::error::{Cause, ConnectionError};
 use ringkv_wire::ids::{Now, StoreId};
 
-/// The least silence that closes a connection with an eventual increment, whose outcome would be unknown, or one that
-/// has just replaced another, whose store may only be slow. It covers two retransmissions of TCP, or two progress
-/// reports.
+/// The least silence that closes a connection with an eventual increment, whose outcome would be unknown, one in the
+/// middle of a large reply, or one that has just replaced another, whose store may only be slow. It covers two
+/// retransmissions of TCP, or two progress reports.
 const PATIENT_SILENCE_NS: u64 = 1_000_000_000;
 /// Replies *trickle* below 1 Mbit/s.
 const TRICKLE_NS_PER_BYTE: u64 = 8_000;
@@ -35,10 +35,12 @@ impl FailureHandler<'_> {
             let conn = self.conns.table.get(&key);
             let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
             let reported_ns = conn.map_or(0, |conn| conn.progress_until_ns());
-            let extended_ns = receiving.map_or(0, |conn| conn.last_received_ns + attempt_ns).max(reported_ns);
             let expected_bytes = request.received_bytes + (now.boot_ns - sent_ns) / TRICKLE_NS_PER_BYTE;
             let is_trickling =
                 reported_ns <= now.boot_ns && receiving.is_some_and(|it| it.received_bytes < expected_bytes);
+            // A retry would repeat the whole transfer, so one lost packet must not end it.
+            let pause_ns = if is_trickling { attempt_ns } else { attempt_ns.max(PATIENT_SILENCE_NS) };
+            let extended_ns = receiving.map_or(0, |conn| conn.last_received_ns + pause_ns).max(reported_ns);
             if is_trickling && now.boot_ns >= sent_ns + 2 * attempt_ns && self.may_leave_slow_store(now, key) {
                 self.close_conn(now, key, Cause::TimedOut);
                 continue;

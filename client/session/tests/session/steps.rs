@@ -475,9 +475,10 @@ fn latency_is_reported_by_stage() {
 /// A timeout would not help: a retry would transfer the large value no faster.
 #[test]
 fn attempt_timeout_is_extended_while_a_reply_arrives() {
-    let mut w = World::ready();
-    let other_key = (0..).map(|n| format!("k{n}")).find(|key| w.leader(key) == w.leader("key")).expect("a key");
-    for stops in [false, true] {
+    // A retransmission of TCP can take longer than a short attempt timeout.
+    for (stops, attempt_ms) in [(false, 1_000), (true, 1_000), (false, 150)] {
+        let mut w = World::ready_with(|config| config.attempt_timeout_ms = attempt_ms);
+        let other_key = (0..).map(|n| format!("k{n}")).find(|key| w.leader(key) == w.leader("key")).expect("a key");
         let call = w.get("key");
         let request = w.poll_request();
         // The reply to this read is queued behind the large reply.
@@ -486,8 +487,9 @@ fn attempt_timeout_is_extended_while_a_reply_arrives() {
         let body = w.encode_read_part(&request, &[found(&"v".repeat(4 << 20), 7)]);
         let mut bytes = Vec::new();
         frame::encode(Kind::ReadReply, request.id, &body, &mut bytes);
-        for chunk in bytes.chunks(1 << 20).take(if stops { 1 } else { usize::MAX }) {
-            w.advance_ms(900);
+        w.advance_ms(100);
+        for (number, chunk) in bytes.chunks(1 << 20).take(if stops { 1 } else { usize::MAX }).enumerate() {
+            w.advance_ms(if number == 0 { 0 } else { 900 });
             assert!(w.requests.is_empty());
             w.session.received(w.now, request.conn, Bytes::copy_from_slice(chunk));
         }
