@@ -351,6 +351,11 @@ impl Controller {
         self.health.unreachable.iter().map(|&node| StoreId { node, store: 0 })
     }
 
+    /// Returns whether `node` has a fault of its own, and not only a bad link to the meta leader.
+    pub fn is_faulty(&self, node: NodeId) -> bool {
+        self.health.unfit.contains(&node) && !self.health.unreachable.contains(&node)
+    }
+
     fn needs_pass(&self, now: Now, health: &Health) -> bool {
         let has_changed = self.reports.has_news || *health != self.health;
         // A reset depends on the times of the other stores' reports, which are no news.

@@ -139,10 +139,13 @@ fn follower_takes_the_snapshot_of_a_new_leader_instead_of_a_slow_one() {
     assert!(harness.counter("snapshots_interrupted") > 0);
 }
 
+fn pause(paused: bool) -> Command {
+    Command::Configure(SettingsChange { paused: Some(paused), ..SettingsChange::default() })
+}
+
 #[test]
 fn hung_disk_of_a_node_without_replicas_is_reported() {
     let harness = Setup { shards: 1, ..setup() }.start();
-    let pause = |paused| Command::Configure(SettingsChange { paused: Some(paused), ..SettingsChange::default() });
     harness.admin(pause(true));
     let node = harness.join();
     harness.sleep(3_000);
@@ -151,6 +154,21 @@ fn hung_disk_of_a_node_without_replicas_is_reported() {
     harness.admin(pause(false));
     harness.sleep(10_000);
     assert!(problems(&harness).contains(&format!("disk stalled ({node}/0)")), "{}", problems(&harness));
+}
+
+/// A new meta leader would begin anew to time the stuck moves.
+#[test]
+fn meta_leader_stays_while_its_new_replica_has_a_hung_disk() {
+    let harness = Setup { shards: 1, ..setup() }.start();
+    let leader = harness.leader(ShardId::META);
+    harness.admin(pause(true));
+    let hung = harness.join();
+    harness.sleep(3_000);
+    inject(&harness, 3, LastingFault::HungDisk, FAULT_MS);
+    harness.admin(Command::Drain(harness.cluster.nodes[(leader + 1) % 3].id().expect("the node has joined")));
+    harness.admin(pause(false));
+    assert!(!harness.poll(MOVE_MS, || harness.leader(ShardId::META) != leader));
+    assert!(harness.cluster.map().shards[0].stores().any(|store| store.node == hung));
 }
 
 #[test]
