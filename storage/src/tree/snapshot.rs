@@ -306,27 +306,8 @@ impl<D: Disk> SnapshotReceiver<D> {
 
     async fn install_locked(&self, at: FlushPoint, ids: &[[u8; 16]]) -> Result<(), StorageError> {
         let Installer { engine, memtables, levels, visibility, .. } = self.tree.installer();
-        let mut tables = Vec::new();
-        let mut kept = BTreeSet::new();
-        for id in ids {
-            let was_received = self.incoming.borrow().contains_key(id);
-            if let Some(local) = self.local_table(*id).filter(|_| !was_received) {
-                kept.insert(local.table_ref().number);
-                tables.push(local);
-                continue;
-            }
-            let incoming = self.take_verified(*id).await?;
-            let table = engine.open_table(incoming.table_ref).await?;
-            self.incoming.borrow_mut().insert(*id, incoming);
-            if engine.index_of(table.properties().version_max) > at.index {
-                return Err(transfer_error(
-                    *id,
-                    format!("versions up to index {}", at.index),
-                    table.properties().version_max,
-                ));
-            }
-            tables.push(table);
-        }
+        let tables = engine.for_each_file(ids.iter().map(|&id| self.open_for_install(id, at.index))).await?;
+        let kept = BTreeSet::from_iter(tables.iter().map(|table| table.table_ref().number));
         engine.disk.sync_dir(&engine.tables_dir).await?;
 
         // All files and their names are durable now, so one manifest edit can switch the tree to them.
@@ -347,6 +328,22 @@ impl<D: Disk> SnapshotReceiver<D> {
         drop(edit);
         memtables.drop_frozen(engine, newest).await;
         Ok(())
+    }
+
+    /// Opens a table of the snapshot at `index`, or returns the tree's own copy.
+    async fn open_for_install(&self, id: [u8; 16], index: u64) -> Result<Arc<Table<D>>, StorageError> {
+        let was_received = self.incoming.borrow().contains_key(&id);
+        if let Some(local) = self.local_table(id).filter(|_| !was_received) {
+            return Ok(local);
+        }
+        let incoming = self.take_verified(id).await?;
+        let table = self.tree.engine.open_table(incoming.table_ref).await?;
+        self.incoming.borrow_mut().insert(id, incoming);
+        let version_max = table.properties().version_max;
+        if self.tree.engine.index_of(version_max) > index {
+            return Err(transfer_error(id, format!("versions up to index {index}"), version_max));
+        }
+        Ok(table)
     }
 
     /// Removes a table from the receiver, and returns it if it is complete, durable and verified.
