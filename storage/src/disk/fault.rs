@@ -141,6 +141,11 @@ impl FaultDisk {
         self.state.borrow_mut().knobs.size = bytes;
     }
 
+    /// Returns the least free space that the disk has reported since the previous call, in bytes.
+    pub fn take_least_free_bytes(&self) -> u64 {
+        std::mem::replace(&mut self.state.borrow_mut().least_free_bytes, u64::MAX)
+    }
+
     /// Returns the total size of all files in bytes, not counting removed files.
     pub fn used(&self) -> u64 {
         self.used_by_prefix("")

@@ -286,7 +286,10 @@ impl Disk for FaultDisk {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        Some(self.state.borrow().free_bytes()).filter(|&bytes| bytes != u64::MAX)
+        let mut state = self.state.borrow_mut();
+        let bytes = state.free_bytes();
+        state.least_free_bytes = state.least_free_bytes.min(bytes);
+        Some(bytes).filter(|&bytes| bytes != u64::MAX)
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {

@@ -308,7 +308,8 @@ impl Phase {
         let has_controller = map.shard(ShardId::META).is_some_and(|meta| promise.has_majority(map, meta));
         let mut joining = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining);
         let has_sound_targets = joining.all(|replica| promise.is_sound(replica.store.node));
-        let is_free = |id| promise.is_sound(id) && shard.stores().all(|store| store.node != id);
+        let is_free =
+            |id| promise.is_sound(id) && self.has_most_links(map, id) && shard.stores().all(|store| store.node != id);
         let has_other_target = map.nodes.iter().any(|node| node.state == NodeState::Active && is_free(node.id));
         // A store that is only silent gets the time of a restart.
         let may_give_up = self.cluster.plan.replace_after_ms * MS < MOVE_NS / 2;
@@ -321,6 +322,14 @@ impl Phase {
         let awaits_slow_disks = self.faults.are_all_disks_slow() && self.awaits_salvage(shard);
         let is_bounded = !awaits_slow_disks && (has_source || !self.has_narrow_leaver(shard));
         shard.state != ShardState::Settled && is_possible && is_bounded && !map.settings.paused
+    }
+
+    /// Returns whether most links of `node` work. Nobody can tell a node that lacks them from a faulty one.
+    fn has_most_links(&self, map: &ClusterMap, node: NodeId) -> bool {
+        let machine = |id| Some(self.cluster.nodes[self.cluster.index_of(id)?].machine);
+        let Some(own) = machine(node) else { return false };
+        let others = map.nodes.iter().filter_map(|it| machine(it.id)).filter(|&other| other != own);
+        2 * others.clone().filter(|&other| self.cluster.net.has_link_fault(own, other)).count() <= others.count()
     }
 
     /// Returns whether a replica leaves `shard` over a narrow link, where each request may queue for seconds.

@@ -82,7 +82,9 @@ impl Eventual {
             report("Wrong write", problem);
         }
         if let Some(item) = own.filter(|_| update.resolve() == Resolve::Lww && !is_repeated_deletion(made)) {
-            let reflected = log.reflected(key, history, LATEST);
+            let mut reflected = log.reflected(key, history, LATEST);
+            // The log lacks the earlier writes of the open entry.
+            made.before.iter().for_each(|before| reflected.add(&history.covered(&before.clock)));
             let checked = retries::check(history, made, item, &reflected, self.wall_ms.is_some());
             checked.unwrap_or_else(|(property, problem)| report(property, problem));
         }

@@ -89,5 +89,8 @@ pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
     };
     let has_discarded = replicas.any(|replica| replica.is_discarded);
     let awaited_bytes = if has_discarded { views.iter().filter_map(table_bytes).max().unwrap_or(0) } else { 0 };
-    used_bytes(node) + awaited_bytes + 2 * cluster.plan.limits.disk_reserve_bytes.unwrap_or(0) <= disk_bytes
+    let reserve_bytes = cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
+    // A compaction can fill and free the disk between two calls.
+    let was_full = node.disk().take_least_free_bytes() < reserve_bytes;
+    !was_full && used_bytes(node) + awaited_bytes + 2 * reserve_bytes <= disk_bytes
 }

@@ -114,6 +114,14 @@ impl Net {
         self.schedule_retransmits(|_, _| true);
     }
 
+    /// Returns whether a link between `a` and `b` is cut, filtered or of another quality than the default.
+    pub fn has_link_fault(&self, a: Machine, b: Machine) -> bool {
+        let state = self.0.state.borrow();
+        let is_faulty =
+            |link| state.cut.contains(link) || state.filters.contains_key(link) || state.qualities.contains_key(link);
+        [(a, b), (b, a)].iter().any(is_faulty)
+    }
+
     /// Returns whether a filter has dropped data on the link from `from` to `to`.
     pub fn has_filtered(&self, from: Machine, to: Machine) -> bool {
         self.0.state.borrow().filtered.contains(&(from, to))
