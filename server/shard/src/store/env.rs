@@ -32,7 +32,7 @@ use ringkv_wire::ids::Now;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -56,6 +56,8 @@ pub(super) struct Env {
     pub(super) has_fault: bool,
     /// The peers that were unfit then.
     pub(super) unfit_peers: BTreeMap<StoreId, Fitness>,
+    /// The peers whose Raft heartbeats were too old to count then.
+    pub(super) backlogged_peers: BTreeSet<StoreId>,
     /// The peers whose links have been stalled for the replacement delay.
     pub(super) lost_peers: Vec<StoreId>,
     /// The last time at which the cluster may have had undelivered eventual writes, boot ns.

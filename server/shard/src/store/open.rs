@@ -212,6 +212,7 @@ async fn try_open(
         undelivered_ns: 0,
         lost_peers: Vec::new(),
         unfit_peers: Default::default(),
+        backlogged_peers: Default::default(),
         stop_by_ns: None,
         reset_token,
         engine,

@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const DEMOTION_NS_MIN: u64 = 10_000 * MS;
 /// The longest demotion. A store that stays fit for this long after a demotion starts again from the shortest.
 const DEMOTION_NS_MAX: u64 = 600_000 * MS;
+/// A round trip above this is no distance, but a queue.
+const BACKLOG_NS: u64 = 1_000 * MS;
 
 /// What a store knows about itself at one tick.
 #[derive(Clone, Copy, Debug, Default)]
@@ -317,7 +319,19 @@ impl Monitor {
         let others = Vec::from_iter(owners.filter_map(|store| self.peers.get(&store)));
         let mut linked = others.iter().filter(|peer| !peer.is_stalled());
         let lacks_majority = 2 * linked.clone().count() < others.len();
-        lacks_majority || linked.any(|peer| peer.state().is_some_and(|state| fitness(state) < fitness(&self.state)))
+        let own = fitness(&self.state);
+        let is_fitter = |peer: &Peer| peer.state().is_some_and(|state| fitness(state) < own);
+        lacks_majority || linked.any(|peer| is_fitter(peer) && (own.has_fault() || !peer.is_new()))
+    }
+
+    /// Returns the peers whose messages are seconds old, and that take the blame for this themselves.
+    ///
+    /// The queued heartbeats of such a store would prevent an election long after it has stepped down.
+    pub fn backlogged_peers(&self) -> BTreeSet<StoreId> {
+        let is_guilty =
+            |state: &StoreState| is_very_slow(state.delay_ns.saturating_sub(state.sync_ns), Some(self.state.delay_ns));
+        let late = self.peers.iter().filter(|(_, peer)| peer.round_trip_ns > BACKLOG_NS);
+        late.filter(|(_, peer)| peer.state().is_some_and(is_guilty)).map(|(&store, _)| store).collect()
     }
 
     /// Returns whether the heartbeats of `peer` arrive, and say that it is unfit.
@@ -502,6 +516,17 @@ mod tests {
         assert_eq!((monitor.state().priority, monitor.state().is_demoted), (Priority::Fit, true));
         run(&mut monitor, 20, 10);
         assert!(monitor.is_fit());
+    }
+
+    #[test]
+    fn demoted_store_passes_no_calls_to_a_new_peer() {
+        let owners = || [StoreId::new(2, 0)].into_iter();
+        let mut monitor = Monitor::new(0);
+        monitor.demotion.renew(0);
+        run(&mut monitor, 2, 0);
+        assert!(!monitor.is_fit() && !monitor.has_fitter_owner(owners()));
+        run(&mut monitor, 4, 0);
+        assert!(monitor.has_fitter_owner(owners()));
     }
 
     #[test]

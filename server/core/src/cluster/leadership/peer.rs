@@ -33,6 +33,10 @@ const JUMBO_PROBE_TICKS: u32 = 16 * PROBE_TICKS;
 const LOAD_PROBE_TICKS: u32 = 8 * PROBE_TICKS;
 /// The ticks after which a stalled link is opened anew. After a congestion, TCP may wait minutes to retransmit.
 const RECONNECT_TICKS: u32 = 64;
+/// The ticks after which a probe that was late no longer counts. Its delay would otherwise hide the next fault.
+const LATE_TICKS: u32 = 4 * PROBE_TICKS;
+/// The ticks that a store needs to find itself slow, once it has peers to compare with.
+const JUDGED_TICKS: u32 = 40;
 /// The cap on the delays that a peer reports, so that the limits that follow from them cannot overflow.
 pub(super) const REPORTED_NS_MAX: u64 = u64::MAX >> 8;
 
@@ -64,6 +68,10 @@ pub(super) struct Peer {
     overtaking_heartbeats: [Option<u32>; 2],
     /// The decaying maximum of the time by which those links were later than the control link.
     late_ns: u64,
+    /// The ticks since a probe was last overdue.
+    punctual_ticks: u32,
+    /// The ticks since the store became a peer.
+    known_ticks: u32,
     /// Whether the links have yet to deliver a fully padded probe after a stall.
     is_unproven: bool,
     /// The ticks since the peer has echoed a heartbeat.
@@ -121,13 +129,21 @@ impl Peer {
         for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks, &mut self.unechoed_ticks] {
             *ticks = ticks.saturating_add(1);
         }
+        self.known_ticks = self.known_ticks.saturating_add(1);
         self.is_unproven |= self.has_silent_link();
         let reports_stall = self.heartbeat().is_some_and(|heartbeat| heartbeat.is_link_stalled);
         self.stalled_ticks = if reports_stall { self.stalled_ticks.saturating_add(1) } else { 0 };
         // A saturated link or disk stalls only now and then, but a transfer from it may never end.
         let is_slow = self.state().is_some_and(|state| matches!(state.priority, Priority::Slow | Priority::Unable));
         self.faulty_since_ns = (self.is_stalled() || is_slow).then(|| self.faulty_since_ns.unwrap_or(now_ns));
-        self.late_ns = (self.late_ns / 16 * 15).max(self.present_late_ns());
+        let late_ns = self.present_late_ns();
+        self.punctual_ticks = if late_ns > 0 { 0 } else { self.punctual_ticks.saturating_add(1) };
+        self.late_ns = if self.punctual_ticks < LATE_TICKS { late_ns.max(self.late_ns / 16 * 15) } else { 0 };
+    }
+
+    /// Returns whether the peer may have a fault that it has not found yet, because it had no peers before.
+    pub fn is_new(&self) -> bool {
+        self.known_ticks < JUDGED_TICKS
     }
 
     /// Returns the time for which a probe is overdue. A stalled link has no delay, which would lengthen the timeouts.

@@ -94,7 +94,9 @@ impl ReplicationHandler<'_> {
 
     /// Passes one message to its replica, unless backpressure drops it.
     pub(crate) fn on_peer_message(&mut self, now: Now, from: StoreId, mut message: PeerMessage) {
-        if self.env.failed.is_some() {
+        let is_outdated =
+            matches!(message.body, PeerBody::Heartbeat { .. }) && self.env.backlogged_peers.contains(&from);
+        if self.env.failed.is_some() || is_outdated {
             return;
         }
         let Some(slot) = self.shards.slot(message.shard) else { return };

@@ -45,6 +45,7 @@ impl Store {
             self.env.undelivered_ns = self.cluster.reporter.undelivered_ns;
             self.env.has_fault = self.health.monitor.has_fault();
             self.env.unfit_peers = self.health.monitor.unfit_peers();
+            self.env.backlogged_peers = self.health.monitor.backlogged_peers();
             self.env.lost_peers = self.health.monitor.lost_peers(self.env.map.settings.replace_after_ms);
         }
         if self.handle.is_stopping() {

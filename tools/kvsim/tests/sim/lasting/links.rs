@@ -56,6 +56,14 @@ fn leaders_leave_a_narrow_link_although_one_follower_is_still_slow_and_the_other
 }
 
 #[test]
+fn queued_heartbeats_of_a_former_leader_do_not_delay_the_election() {
+    let harness = start(Setup { shards: 16, ..setup() });
+    inject(&harness, 0, LastingFault::NarrowLink(150), FAULT_MS);
+    harness.sleep(5_000);
+    assert_eq!(leaders(&harness, 1) + leaders(&harness, 2), harness.cluster.map().shards.len());
+}
+
+#[test]
 fn leaders_return_to_an_idle_node_only_once_its_link_is_no_longer_narrow() {
     let harness = start(setup());
     inject(&harness, 0, LastingFault::NarrowLink(400), 100_000);
