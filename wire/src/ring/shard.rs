@@ -93,6 +93,12 @@ impl ShardInfo {
         self.replicas.iter().filter(|replica| replica.role != ReplicaRole::Joining)
     }
 
+    /// Returns whether `member` has left the shard. A replica's ID is the epoch that has placed it, so a newcomer of a
+    /// later map has not.
+    pub fn has_removed(&self, member: MemberId) -> bool {
+        member.replica.0 <= self.revision && self.replicas.iter().all(|replica| replica.member() != member)
+    }
+
     /// Returns the leaver of an eventual shard that shrinks from 2k owners to 2k - 1. It does not count toward R and W.
     ///
     /// Each earlier majority includes k of the staying owners, so any k of those overlap with it. The shard thus

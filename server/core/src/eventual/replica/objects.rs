@@ -259,7 +259,7 @@ impl<T> Replica<T> {
             return false;
         }
         if objects.is_empty() && from.1 != 0 {
-            self.send_after_sync(cx, from, Body::Stored { counts: self.counts_for(from.0) });
+            self.send_after_sync(cx, from, Body::Stored { counts: self.counts_for(cx.map, from.0) });
         }
         !objects.is_empty()
     }

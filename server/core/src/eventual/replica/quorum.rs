@@ -122,10 +122,9 @@ impl<T> Replica<T> {
     /// Returns whether this replica counts toward the R or W of `coordinator`.
     ///
     /// A coordinator that was removed by force may not know that yet. Its quorum need not overlap with those of the
-    /// present owners. A replica's ID is the epoch that has placed it, which tells it from a newcomer of a later map.
-    pub(super) fn counts_for(&self, coordinator: MemberId) -> bool {
-        let is_owner = self.membership.owners.iter().any(|owner| owner.member == coordinator);
-        let is_removed = !is_owner && coordinator.replica.0 <= self.membership.revision;
+    /// present owners.
+    pub(super) fn counts_for(&self, map: &ClusterMap, coordinator: MemberId) -> bool {
+        let is_removed = map.shard(self.shard).is_some_and(|shard| shard.has_removed(coordinator));
         !is_removed && self.check_serving().is_ok()
     }
 }

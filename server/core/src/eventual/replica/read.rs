@@ -178,7 +178,7 @@ impl<T> Replica<T> {
         keys: &[(ObjectKey, u64)],
         locals: Vec<Local>,
     ) {
-        if !self.counts_for(from.0) {
+        if !self.counts_for(cx.map, from.0) {
             return self.refuse(cx, from);
         }
         let mut objects = Vec::new();

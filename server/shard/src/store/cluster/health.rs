@@ -15,7 +15,7 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat};
-use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
+use ringkv_wire::ring::topology::ReplicaRole;
 use ringkv_wire::store_status::{Cause, Condition};
 use std::collections::BTreeSet;
 
@@ -134,7 +134,7 @@ impl HealthHandler<'_> {
             }
         }
         let local = self.measure_store(now, lag_ns);
-        let is_dead = |node| self.env.map.node(node).is_some_and(|it| it.state == NodeState::Dead);
+        let is_dead = |node| self.env.map.node(node).is_some_and(|it| it.state.is_absent());
         // The groups need the store's new priority, and the heartbeats need theirs.
         self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local, is_dead);
         tracing::trace!(store = %self.env.config.id, monitor = ?self.health.monitor);

@@ -172,6 +172,25 @@ fn meta_leader_stays_while_its_new_replica_has_a_hung_disk() {
 }
 
 #[test]
+fn transfer_to_a_removed_replica_on_a_hung_disk_frees_its_slot() {
+    let harness = Setup { shards: 16, ..uncompressed(5) }.start();
+    let [hung, other] = [1, 2];
+    let id = |n: usize| harness.cluster.nodes[n].id().expect("the node has joined");
+    // Node 0 sends all snapshots of its shards.
+    (1..5).for_each(|n| harness.admin(Command::EvictLeaders { node: id(n), evicted: true }));
+    harness.sleep(2_000);
+    harness.cluster.kill(hung, false);
+    (0..4).for_each(|_| harness.fill(60_000));
+    harness.cluster.start(hung);
+    assert!(harness.run_until(10_000, || harness.counter("snapshot_bytes_received") > 0));
+    inject(&harness, hung, LastingFault::HungDisk, FAULT_MS);
+    for leaver in [hung, other] {
+        harness.admin(Command::Drain(id(leaver)));
+        assert!(harness.poll(MOVE_MS, || harness.shards_on(id(leaver)).is_empty()), "node {leaver} keeps replicas");
+    }
+}
+
+#[test]
 fn transfers_to_a_hung_disk_do_not_delay_its_repair() {
     let harness = Setup { shards: 16, replace_after_ms: 3_000, ..uncompressed(4) }.start();
     let hung = harness.cluster.nodes[0].id().expect("the node has joined");

@@ -185,9 +185,12 @@ impl SnapshotHandler<'_> {
         let waiting = peer.filter(|peer| peer.state != ProgressState::Fetch);
         let lacks_space = self.wal.lacks_space(self.env);
         let are_moves_paused = self.are_moves_paused();
+        // A store with a hung disk cannot learn of its removal, and would hold the slot for good.
+        let is_removed = self.env.map.shard(route.0.shard).is_some_and(|shard| shard.has_removed(route.1));
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         let is_move = outgoing.is_move;
         let is_paused = is_move && are_moves_paused;
+        let must_end = is_removed || (is_paused && lacks_space);
         // A transfer may stand still for any time, and must not keep dead data on a full disk meanwhile.
         if lacks_space && !outgoing.is_running() {
             outgoing.exemption = None;
@@ -209,7 +212,7 @@ impl SnapshotHandler<'_> {
             (&mut Phase::Preparing { until_ns }, Some(peer)) => {
                 self.prepare_offer(now, slot, route, peer.matched, now.boot_ns >= until_ns);
             }
-            (Phase::Offered(offer), _) if now.boot_ns >= offer.heard_ns + SILENCE_NS || (is_paused && lacks_space) => {
+            (Phase::Offered(offer), _) if now.boot_ns >= offer.heard_ns + SILENCE_NS || must_end => {
                 self.end_round(now, slot, route, 0);
             }
             (Phase::Offered(offer), _) => {
