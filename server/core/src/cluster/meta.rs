@@ -351,9 +351,9 @@ impl Controller {
         self.health.unreachable.iter().map(|&node| StoreId { node, store: 0 })
     }
 
-    /// Returns whether `node` has a fault of its own, and not only a bad link to the meta leader.
-    pub fn is_faulty(&self, node: NodeId) -> bool {
-        self.health.unfit.contains(&node) && !self.health.unreachable.contains(&node)
+    /// Returns whether `store` reports a fault of its own. A bad link to the meta leader is none.
+    pub fn is_faulty(&self, store: StoreId) -> bool {
+        self.reports.stores.get(&store).is_some_and(|record| record.report.is_unfit && !record.report.is_unreachable)
     }
 
     fn needs_pass(&self, now: Now, health: &Health) -> bool {
