@@ -23,7 +23,7 @@ use ringkv_storage::disk::remove_dir_all;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::recovery::Fate;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::ShardState;
+use ringkv_wire::ring::topology::{ReplicaInfo, ShardInfo, ShardState};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -315,6 +315,7 @@ impl Scene {
         self.kill(&pair[1..]);
         self.ledger.prepare_parts().await;
         let image = cluster.image(pair[0]);
+        let imaged_epoch = cluster.map().epoch;
         let first_round = self.ledger.rounds();
         if self.rng.ratio(1, 2) {
             self.create("undone", None, None).await?;
@@ -322,6 +323,9 @@ impl Scene {
         self.ledger.write_all().await?;
         self.pause(1_000, 1_500).await;
         self.ledger.prepare_parts().await;
+        let is_older = |replica: &ReplicaInfo| replica.id.0 <= imaged_epoch;
+        let has_moved = |shard: &ShardInfo| shard.replicas.iter().any(is_older) && !shard.replicas.iter().all(is_older);
+        let undoes_move = cluster.map().shards.iter().any(has_moved);
         self.kill(&self.members);
         cluster.restore(pair[0], image);
         self.start_each(if self.rng.ratio(1, 4) { &pair[..1] } else { pair }).await;
@@ -331,6 +335,13 @@ impl Scene {
         self.start_each(&[witnesses, &pair[1..]].concat()).await;
         self.pause(0, 4_000).await;
         cluster.start(pair[0]);
+        // The two histories of a moved shard have different voters, and neither may have a majority. The shard then
+        // stops, and the operator follows the guide.
+        if undoes_move && settle(cluster, |health| !health.problems.contains_key(&Cause::NoLeader)).await.is_err() {
+            self.kill(&self.members);
+            cluster.recover(&self.members, false).await?;
+            self.start_each(&self.members).await;
+        }
         let health = self.remove_kept_files().await?;
         let mut lost = self.ledger.lost_in(cluster).await?;
         // W = 1 does not survive the loss of its disk while the other owner is down.
