@@ -33,8 +33,8 @@ fn is_intact(cluster: &Cluster, n: usize) -> bool {
     is_member && node.is_up() && !node.is_corrupt() && !cluster.is_exiting(n) && has_space(cluster, n)
 }
 
-/// Returns the nodes with work whose disk operations grow with its size: a voter fetches a snapshot, or the WAL takes a
-/// value that is larger than a segment.
+/// Returns the nodes with work whose disk operations grow with its size: a voter fetches a snapshot, the WAL takes a
+/// value that is larger than a segment, or tiny memtables are full, so that every few writes wait for a flush.
 fn copying_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     let map = cluster.map();
     let views = cluster.views();
@@ -48,7 +48,10 @@ fn copying_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     let plan = &cluster.plan;
     let is_large = |it: &ShardView| plan.workload.large_values && it.raft_bytes as u64 > plan.limits.segment_bytes;
     let is_logging = |view: &StoreView| view.queues.wal_batches > 0 && view.shards.iter().any(is_large);
-    views.iter().filter(|view| is_rebuilding(view) || is_logging(view)).map(|view| view.id.node).collect()
+    let is_flushing =
+        |view: &StoreView| plan.has(Feature::TinyLimits) && view.memtable_bytes > plan.limits.memtable_bytes_max();
+    let busy = views.iter().filter(|view| is_rebuilding(view) || is_logging(view) || is_flushing(view));
+    busy.map(|view| view.id.node).collect()
 }
 
 impl Faults {
