@@ -61,7 +61,8 @@ pub fn check_store_bounds(view: &StoreView, limits: &StoreLimits) -> Vec<String>
     let replicas = view.shards.len();
     let trees =
         replicas + view.eventual.replicas.len() + usize::from(view.map.pools.iter().any(|p| p.eventual.is_some()));
-    let memtables = limits.memtable_bytes_max() + trees * MEMTABLE_SLACK_BYTES;
+    // The deletion of the last replica frees its memtable only when it ends.
+    let memtables = limits.memtable_bytes_max() + trees.max(1) * MEMTABLE_SLACK_BYTES;
     let mut all = vec![
         ("bytes in memtables", view.memtable_bytes, memtables),
         // The first request over the limit is rejected in the same event-loop iteration.
