@@ -128,7 +128,11 @@ impl SnapshotHandler<'_> {
         // The replica would report the purged keys of a keyspace in its map as absent.
         let lacks_drop = key.shard != ShardId::META && dropped > self.env.map.dropped_count();
         let is_discarded = self.shards[slot].replica.repair.is_discarded;
-        let uses_reserve = is_discarded || !self.has_space_for_tables(key);
+        // A fast transfer would otherwise run into the floor before the next measurement, and leave no room to flush.
+        let offered_bytes = tables.iter().map(|table| table.bytes).fold(self.wal.reserve_bytes(), u64::saturating_add);
+        let is_tight = self.env.host.disk().free_bytes().is_some_and(|free_bytes| free_bytes < offered_bytes);
+        let may_not_fit = is_tight && !is_move && key.shard != ShardId::META;
+        let uses_reserve = is_discarded || may_not_fit || !self.has_space_for_tables(key);
         if self.awaits_parent(now, slot)
             || lacks_drop
             || !self.can_receive(key, from, is_move)
