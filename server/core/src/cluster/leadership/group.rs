@@ -95,6 +95,7 @@ struct Members<'a> {
     me: MemberId,
     config: &'a Configuration,
     monitor: &'a Monitor,
+    followers: &'a BTreeMap<MemberId, Follower>,
 }
 
 impl Members<'_> {
@@ -121,11 +122,23 @@ impl Members<'_> {
         quorum::has_majority(self.config, |member| !self.is_stalled(member))
     }
 
+    fn is_low_on_space(&self, member: MemberId) -> bool {
+        self.state(member).is_some_and(|state| state.is_low_on_space)
+    }
+
+    /// Returns whether this replica leads, and `member` is not current.
+    fn is_behind(&self, member: MemberId) -> bool {
+        self.followers.get(&member).is_some_and(|follower| !follower.is_current)
+    }
+
     /// Returns the least delay that a majority stays within, or 0 if no majority responds.
     fn majority_ns(&self, delay_ns: impl Fn(MemberId, &StoreState) -> u64) -> u64 {
-        // The heartbeats of a stalled peer may be quick, but a commit waits for the others if they suffice.
+        // The heartbeats of a stalled or full peer may be quick, but a commit waits for the others if they suffice.
         let is_linked = self.is_linked();
-        let state = |member| self.state(member).filter(|_| !(is_linked && self.is_stalled(member)));
+        let is_full = |member| self.is_low_on_space(member) && self.is_behind(member);
+        let has_space = quorum::has_majority(self.config, |member| !self.is_stalled(member) && !is_full(member));
+        let is_passed_over = |member| (is_linked && self.is_stalled(member)) || (has_space && is_full(member));
+        let state = |member| self.state(member).filter(|_| !is_passed_over(member));
         // `quorum_value` finds the highest value that a majority reaches. The complement reverses the order, and makes
         // 0 the longest delay.
         let complement = |member| state(member).map_or(0, |state| !delay_ns(member, state));
@@ -196,7 +209,7 @@ impl Group {
     /// Updates [`Group::view`]. `is_impaired` tells whether the replica's tree is corrupt or is being replaced.
     pub fn tick(&mut self, now_ns: u64, monitor: &Monitor, raft: &Raft, applied: u64, is_impaired: bool) {
         let (_, config) = raft.config();
-        let members = Members { me: raft.id(), config, monitor };
+        let members = Members { me: raft.id(), config, monitor, followers: &self.followers };
 
         // A commit waits only for the fastest majority, so one slow voter lengthens no limit.
         let round_trip_ns = members.majority_ns(|member, _| members.peer(member).map_or(0, |peer| peer.round_trip_ns));
@@ -215,10 +228,9 @@ impl Group {
         // An impaired replica is not expected to apply.
         view.is_apply_stalled = apply_standstill_ns > stall_ns && !is_impaired;
 
-        let is_low = |member| members.state(member).is_some_and(|state| state.is_low_on_space);
+        let is_low = |member| members.is_low_on_space(member);
         // The space of a voter that is behind does not help, because the commits then need a full voter.
-        let is_behind = |member| self.followers.get(&member).is_some_and(|follower| !follower.is_current);
-        let has_space = |member| members.state(member).is_some_and(|it| !it.is_low_on_space) && !is_behind(member);
+        let has_space = |member| members.state(member).is_some() && !is_low(member) && !members.is_behind(member);
         let all = members.voters().chain(config.learners.iter().copied());
         view.low_on_space = all.filter(|&member| is_low(member)).map(|member| member.store).collect();
         // A majority that is only unreachable must not look like a lack of space.

@@ -178,8 +178,10 @@ impl Monitor {
         let has_relapsed = self.state.is_demoted && self.speed.is_delayed;
         // Elections would time out here if each majority needs a slow link.
         let own_ns = Some(self.state.delay_ns.saturating_sub(self.state.sync_ns));
-        let remote_nodes = count_nodes(&|peer| peer.is_stalled() || is_very_slow(peer.round_trip_ns, own_ns));
-        let is_remote = 2 * remote_nodes > live_nodes;
+        let is_far = |peer: &Peer| peer.is_stalled() || is_very_slow(peer.round_trip_ns, own_ns);
+        // A full peer completes no majority, however near it is.
+        let has_space = |peer: &Peer| !peer.state().is_some_and(|state| state.is_low_on_space);
+        let is_remote = 2 * count_nodes(&|peer| has_space(peer) && is_far(peer)) > count_nodes(&has_space);
         // On a nearly full disk, the next compaction or snapshot would drive the leaders away again.
         self.awaits_space = local.priority == Priority::LowSpace || (self.awaits_space && local.lacks_spare_space);
         if is_remote || self.speed.is_suspect() || has_relapsed || self.awaits_space {
