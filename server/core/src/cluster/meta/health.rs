@@ -78,19 +78,24 @@ impl Health {
     /// A move usually waits for a destination that is down. A shard has only one move at a time, so that wait would
     /// keep its replica on a node that is filling up.
     pub fn needs_other_destination(&self, map: &ClusterMap, shard: &ShardInfo, joining: &ReplicaInfo) -> bool {
-        let can_receive = |info: &NodeInfo| {
-            let has_problem = [&self.down, &self.unfit, &self.crowded].iter().any(|nodes| nodes.contains(&info.id));
-            let is_taken = shard.wanted().any(|replica| replica.store.node == info.id);
-            info.state == NodeState::Active && info.weight > 0 && !has_problem && !is_taken
-        };
-        // Without a better node, the move would only start again.
-        if self.stuck.contains(&joining.store) && map.nodes.iter().any(can_receive) {
+        if self.has_better_destination(map, shard, joining) {
             return true;
         }
         let node = joining.store.node;
         let is_absent = self.is_complete && self.down.contains(&node);
         let is_urgent = shard.previous().any(|replica| self.crowded.contains(&replica.store.node));
         shard.id != ShardId::META && (self.full.contains(&node) || (is_absent && is_urgent))
+    }
+
+    /// Returns whether `joining` is stuck, and a sound node could take its place. Without one, the move would only
+    /// start again.
+    pub fn has_better_destination(&self, map: &ClusterMap, shard: &ShardInfo, joining: &ReplicaInfo) -> bool {
+        let can_receive = |info: &NodeInfo| {
+            let has_problem = [&self.down, &self.unfit, &self.crowded].iter().any(|nodes| nodes.contains(&info.id));
+            let is_taken = shard.wanted().any(|replica| replica.store.node == info.id);
+            info.state == NodeState::Active && info.weight > 0 && !has_problem && !is_taken
+        };
+        self.stuck.contains(&joining.store) && map.nodes.iter().any(can_receive)
     }
 
     /// Returns whether `owner` leaves the eventual `shard`, and an owner that must pull from it cannot reach it.

@@ -197,7 +197,10 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         let is_unwanted = |joining: &ReplicaInfo| {
             let is_closed = health.needs_other_destination(map, shard, joining)
                 || state_of(map, joining) == Some(NodeState::Draining);
-            !is_usable(joining) || (joining.id.0 == shard.revision && is_closed)
+            // If the first destination has failed, the move cannot turn back again, and only delays the repair.
+            let has_no_leaver = shard.previous().all(|it| it.role != ReplicaRole::Leaving || !is_usable(it));
+            let blocks_repair = has_no_leaver && health.has_better_destination(map, shard, joining);
+            !is_usable(joining) || (joining.id.0 == shard.revision && is_closed) || blocks_repair
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);
         // The meta group does not wait for silent voters, because its unfinished change would prevent their eviction.
