@@ -6,6 +6,7 @@ use crate::link_health::LinkHealth;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::object::ObjectKey;
+use ringkv_wire::eventual::peer::HINT_HOLDER;
 use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::MemberId;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
@@ -124,7 +125,9 @@ impl<T> Replica<T> {
     /// A coordinator that was removed by force may not know that yet. Its quorum need not overlap with those of the
     /// present owners.
     pub(super) fn counts_for(&self, map: &ClusterMap, coordinator: MemberId) -> bool {
-        let is_removed = map.shard(self.shard).is_some_and(|shard| shard.has_removed(coordinator));
+        // No map lists the holder of a hint, which also compares and delivers objects.
+        let is_replica = coordinator.replica != HINT_HOLDER;
+        let is_removed = is_replica && map.shard(self.shard).is_some_and(|shard| shard.has_removed(coordinator));
         !is_removed && self.check_serving().is_ok()
     }
 }

@@ -8,7 +8,7 @@ use ringkv_core::link_health::LinkHealth;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::log::ReplicaState;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
-use ringkv_wire::eventual::peer::{Body, Message, Summary};
+use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message, Summary};
 use ringkv_wire::eventual::request::{OpResult, Operations, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, MemberId, NodeId, Now, Position, ReplicaId, StoreId};
@@ -205,7 +205,8 @@ fn owner_completes_no_quorum_for_a_coordinator_that_was_removed() {
     let listed = map.shards[0].replicas[1].member();
     // The owner's map may lag behind that of a newcomer.
     let newcomer = MemberId { replica: ReplicaId(map.shards[0].revision + 1), ..removed };
-    for (from, counts) in [(listed, true), (newcomer, true), (removed, false)] {
+    let hint_holder = MemberId { replica: HINT_HOLDER, ..removed };
+    for (from, counts) in [(listed, true), (newcomer, true), (hint_holder, true), (removed, false)] {
         let out = &mut Effects::default();
         let mut cx = context(Now { boot_ns: 0, wall_ms: 1 }, 0, &map, out);
         let mut replica = first_owner(&mut cx);

@@ -129,8 +129,9 @@ impl SnapshotHandler<'_> {
         let lacks_drop = key.shard != ShardId::META && dropped > self.env.map.dropped_count();
         let is_discarded = self.shards[slot].replica.repair.is_discarded;
         // A fast transfer would otherwise run into the floor before the next measurement, and leave no room to flush.
-        let offered_bytes = tables.iter().map(|table| table.bytes).fold(self.wal.reserve_bytes(), u64::saturating_add);
-        let is_tight = self.env.host.disk().free_bytes().is_some_and(|free_bytes| free_bytes < offered_bytes);
+        let reserve_bytes = self.wal.reserve_bytes();
+        let needed_bytes = tables.iter().map(|table| table.bytes).fold(reserve_bytes, u64::saturating_add);
+        let is_tight = reserve_bytes > 0 && self.env.host.disk().free_bytes().is_some_and(|free| free < needed_bytes);
         let may_not_fit = is_tight && !is_move && key.shard != ShardId::META;
         let uses_reserve = is_discarded || may_not_fit || !self.has_space_for_tables(key);
         if self.awaits_parent(now, slot)
