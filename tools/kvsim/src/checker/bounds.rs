@@ -156,8 +156,9 @@ mod tests {
     #[test]
     fn hints_count_as_a_tree_in_the_bound_on_memtables() {
         let limits = StoreLimits::default();
-        let mut view = StoreView { shards: Vec::new(), memtable_bytes: limits.memtable_bytes_max() + 1, ..view() };
-        assert_eq!(check_store_bounds(&view, &limits).len(), 1, "without an eventual pool, the store has no tree");
+        let memtable_bytes = limits.memtable_bytes_max() + MEMTABLE_SLACK_BYTES + 1;
+        let mut view = StoreView { memtable_bytes, ..view() };
+        assert_eq!(check_store_bounds(&view, &limits).len(), 1, "without an eventual pool, the store has one tree");
         let eventual = Some(EventualPool { created_epoch: 1, owners: 3 });
         Arc::make_mut(&mut view.map).pools.push(PoolInfo { id: 2, replicas: 3, shard_bits: 0, eventual });
         assert_eq!(check_store_bounds(&view, &limits), Vec::<String>::new());
