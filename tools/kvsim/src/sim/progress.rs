@@ -324,7 +324,7 @@ impl Phase {
         shard.state != ShardState::Settled && is_possible && is_bounded && !map.settings.paused
     }
 
-    /// Returns whether most links of `node` work. Nobody can tell a node that lacks them from a faulty one.
+    /// Returns whether at least half of the links of `node` work. Otherwise the cluster counts the node as faulty.
     fn has_most_links(&self, map: &ClusterMap, node: NodeId) -> bool {
         let machine = |id| Some(self.cluster.nodes[self.cluster.index_of(id)?].machine);
         let Some(own) = machine(node) else { return false };

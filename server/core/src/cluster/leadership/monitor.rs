@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const DEMOTION_NS_MIN: u64 = 10_000 * MS;
 /// The longest demotion. A store that stays fit for this long after a demotion starts again from the shortest.
 const DEMOTION_NS_MAX: u64 = 600_000 * MS;
-/// A round trip above this is no distance, but a queue.
+/// A longer round trip indicates queueing, because no real distance takes this long.
 const BACKLOG_NS: u64 = 1_000 * MS;
 
 /// What a store knows about itself at one tick.

@@ -14,7 +14,7 @@ pub(crate) struct ReadTimer {
     batch_ns: Cell<u64>,
     /// The tasks of that batch that still run.
     left: Cell<usize>,
-    /// The age of that batch at the last look.
+    /// The age of that batch at the previous call of [`ReadTimer::waiting_ns`].
     age_ns: Cell<u64>,
 }
 
@@ -26,7 +26,7 @@ impl ReadTimer {
         task.inspect(move |_| timer.end(earlier_batch_ns))
     }
 
-    /// Runs `task`, and times each of its waits apart. A scan reads so many blocks that it takes long on any disk.
+    /// Runs `task`, and times each wait separately. The total time of a scan is long even on a fast disk.
     pub(crate) async fn time_each_wait<T: Future>(self: Rc<Self>, task: T) -> T::Output {
         let mut task = pin!(task);
         let mut wait = None;
