@@ -235,9 +235,9 @@ impl Raft {
             }
             PeerBody::Heartbeat { round, commit } => self.on_heartbeat(from, term, round, commit, out),
             PeerBody::AppendReply { round, accepted, index, term: hint, wall_ms } if member => {
-                // This reply may confirm the term's first reads, which judge TTLs by log time.
-                if term == self.term && !self.log_time.has_clock_of(from) {
-                    self.record_peer_clock(from, wall_ms);
+                // This reply may confirm reads, which judge TTLs by log time.
+                if term == self.term {
+                    self.record_peer_clock(from, round, wall_ms);
                 }
                 let result = if accepted { Ok(index) } else { Err((index, hint)) };
                 self.on_append_reply(from, term, round, result, out);

@@ -15,10 +15,6 @@ use std::collections::BTreeMap;
 const NS_PER_MS: u64 = 1_000_000;
 /// The lead over the wall clocks beyond which log time no longer waits for them.
 pub const LOG_TIME_AHEAD_MS: u64 = 10_000;
-/// A clock that falls back further than this was set, and its reply was not just late.
-const DELAY_MS_MAX: u64 = 10_000;
-/// The limit for a peer's first reply. A leader with a wrong clock can advance log time by this much.
-const FIRST_DELAY_MS_MAX: u64 = 500;
 
 /// The leader's state for computing log time.
 #[derive(Debug, Default)]
@@ -27,7 +23,6 @@ pub(super) struct LogTime {
     base_ms: u64,
     /// Boot time from which the half-rate advance is measured.
     base_boot_ns: u64,
-    term_start_ns: u64,
     /// Whether `base_ms` was over [`LOG_TIME_AHEAD_MS`] ahead of the wall clocks.
     is_ahead: bool,
     /// Each peer's wall clock from its latest sample in this term, with the local boot time of arrival.
@@ -44,29 +39,17 @@ impl LogTime {
     /// Resets the state for a new term. `log_time_ms` is the log time of the last entry.
     pub fn start_term(&mut self, log_time_ms: u64, now: Now) {
         let is_ahead = log_time_ms.saturating_sub(now.wall_ms) > LOG_TIME_AHEAD_MS;
-        let term_start_ns = now.boot_ns;
-        *self =
-            LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, term_start_ns, is_ahead, ..LogTime::default() };
+        *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, is_ahead, ..LogTime::default() };
     }
 
-    /// Records the wall clock from a reply of this term.
-    pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, now: Now) {
+    /// Records the wall clock from a reply of this term, which has taken `round_trip_ns`.
+    ///
+    /// The time in transit would make log time lag on a slow network. Within the round trip, the sample is therefore
+    /// moved as close as possible to the leader's own clock.
+    pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) {
+        let wall_ms = now.wall_ms.clamp(wall_ms, wall_ms.saturating_add(round_trip_ns / NS_PER_MS));
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
-    }
-
-    /// Corrects the wall clock in a reply for its time in transit, which would make log time lag on a slow network.
-    ///
-    /// That time is at most `round_trip_ns`, or what the previous reply suggests after a sudden delay. Within these
-    /// bounds, the result is the closest to the leader's own clock.
-    pub fn correct_for_delay(&self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) -> u64 {
-        // The lower rate keeps the drift of the boot clock from adding up.
-        let advanced = |it: &Now| it.wall_ms.saturating_add(now.boot_ns.saturating_sub(it.boot_ns) / 8 * 7 / NS_PER_MS);
-        // The first reply may have been on its way since the term began.
-        let first_ms = (now.boot_ns.saturating_sub(self.term_start_ns) / NS_PER_MS).min(FIRST_DELAY_MS_MAX);
-        let sudden_ms = self.peer_clocks.get(&from).map_or(first_ms, |it| advanced(it).saturating_sub(wall_ms));
-        let delay_ms = (round_trip_ns / NS_PER_MS).max(if sudden_ms <= DELAY_MS_MAX { sudden_ms } else { 0 });
-        now.wall_ms.clamp(wall_ms, wall_ms.saturating_add(delay_ms))
     }
 
     /// Returns whether `peer` has reported its clock in this term.
@@ -157,7 +140,7 @@ mod tests {
         let mut time = LogTime::default();
         time.start_term(1_000, now(0, 900_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(100, 900_100)), 1_050);
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 900_050, now(100, 900_100));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 900_050, 0, now(100, 900_100));
         assert_eq!(
             time.stamp(ME, &three_voters(), now(200, 900_200)),
             900_150,
@@ -170,7 +153,7 @@ mod tests {
         let voters = [1, 2, 3, 4, 5].map(|node| MemberId::initial(StoreId::new(node, 0)));
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        voters[1..3].iter().for_each(|&voter| time.record_peer_clock(voter, 9_000_000, now(0, 5_000)));
+        voters[1..3].iter().for_each(|&voter| time.record_peer_clock(voter, 9_000_000, 0, now(0, 5_000)));
         assert_eq!(time.stamp(ME, &Configuration::from_voters(&voters), now(10, 5_010)), 5_010);
     }
 
@@ -178,11 +161,11 @@ mod tests {
     fn one_fast_clock_does_not_advance_log_time() {
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 9_000_000, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 9_000_000, 0, now(0, 5_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(10, 5_010)), 5_010);
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), u64::MAX, now(10, 5_010));
-        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 5_010, now(10, 5_010));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), u64::MAX, 0, now(10, 5_010));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 5_010, 0, now(10, 5_010));
         assert_eq!(time.stamp(ME, &three_voters(), now(20, 5_020)), 5_020);
     }
 
@@ -190,8 +173,8 @@ mod tests {
     fn one_slow_clock_does_not_stall_log_time() {
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 0, 0, now(0, 5_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(400, 5_400)), 5_400);
     }
 
@@ -200,7 +183,7 @@ mod tests {
         let mut time = LogTime::default();
         time.start_term(9_000, now(0, 1_000));
         for other in [2, 3] {
-            time.record_peer_clock(MemberId::initial(StoreId::new(other, 0)), 1_000, now(0, 1_000));
+            time.record_peer_clock(MemberId::initial(StoreId::new(other, 0)), 1_000, 0, now(0, 1_000));
         }
         let mut last = 9_000;
         for ms in 1..=2_000 {
@@ -241,10 +224,10 @@ mod tests {
 
     #[test]
     fn late_reply_is_corrected_as_far_as_the_leader_agrees() {
-        let mut time = LogTime::default();
-        assert_eq!(time.correct_for_delay(ME, 5_000, 800 * NS_PER_MS, now(1, 5_400)), 5_400);
-        assert_eq!(time.correct_for_delay(ME, 5_000, 800 * NS_PER_MS, now(1, 99_000)), 5_800);
-        time.record_peer_clock(ME, 5_000, now(0, 5_000));
-        assert_eq!(time.correct_for_delay(ME, 5_030, 0, now(800, 5_800)), 5_700);
+        for (leader_ms, expected_ms) in [(5_400, 5_400), (99_000, 5_800)] {
+            let mut time = LogTime::default();
+            time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, 800 * NS_PER_MS, now(1, leader_ms));
+            assert_eq!(time.stamp(ME, &three_voters(), now(1, leader_ms)), expected_ms);
+        }
     }
 }

@@ -145,13 +145,17 @@ impl Raft {
         self.update_confirmed_round(out);
     }
 
-    /// Records the wall clock from a follower's reply in this term, if this replica leads.
-    pub(super) fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64) {
-        if self.role == Role::Leader && self.leader_state.peers.contains_key(&from) {
+    /// Records the wall clock from a follower's reply to `round` of this term, if this replica leads.
+    pub(super) fn record_peer_clock(&mut self, from: MemberId, round: u64, wall_ms: u64) {
+        // Only the first reply to a round has a known round trip.
+        let is_first = |peer: &Progress| round > peer.acked_round || !self.log_time.has_clock_of(from);
+        if self.role == Role::Leader && self.leader_state.peers.get(&from).is_some_and(is_first) {
             // Fix the current log time as a lower bound first, because the new sample may lower the median.
             self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
-            let wall_ms = self.log_time.correct_for_delay(from, wall_ms, self.timer.delays.round_trip_ns, self.now);
-            self.log_time.record_peer_clock(from, wall_ms, self.now);
+            // A round is known until a quorum has answered it, and only the clocks of that quorum matter.
+            let sent = self.leader_state.sent_rounds.iter().find(|&&(known, _)| known >= round);
+            let round_trip_ns = sent.map_or(0, |&(_, sent_ns)| self.now.boot_ns.saturating_sub(sent_ns));
+            self.log_time.record_peer_clock(from, wall_ms, round_trip_ns, self.now);
         }
     }
 
@@ -172,7 +176,7 @@ impl Raft {
         if !self.leader_state.peers.contains_key(&from) {
             return;
         }
-        self.record_peer_clock(from, wall_ms);
+        self.record_peer_clock(from, round, wall_ms);
         self.on_round_ack(from, round, out);
         self.with_peer(from, |raft, peer| {
             let now = raft.now.boot_ns;
