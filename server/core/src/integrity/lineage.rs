@@ -341,9 +341,12 @@ impl Lineage {
 
     /// Returns whether this store and at least one running peer hold a majority of the replicas of `shard`.
     fn has_working_majority(&self, now_ns: u64, shard: &ShardInfo) -> bool {
-        let peers = shard.previous().filter(|replica| self.running(now_ns, replica.store).is_some()).count();
-        let own = usize::from(shard.previous().any(|replica| replica.store == self.me));
-        peers > 0 && peers + own > shard.previous().count() / 2
+        // The group may have changed its voters before the map shows the end of the move.
+        [Vec::from_iter(shard.previous()), Vec::from_iter(shard.wanted())].iter().any(|voters| {
+            let peers = voters.iter().filter(|replica| self.running(now_ns, replica.store).is_some()).count();
+            let own = usize::from(voters.iter().any(|replica| replica.store == self.me));
+            peers > 0 && peers + own > voters.len() / 2
+        })
     }
 
     fn mark_served(&mut self, name: ReplicaName, position: u64) {

@@ -252,6 +252,12 @@ impl Lineage {
             return None;
         }
 
+        // The stores of a node move together, so one that runs at another address is a sign of the original.
+        let mut siblings = self.contacts.range(StoreId { store: 0, ..peer }..=StoreId { store: u16::MAX, ..peer });
+        if siblings.any(|(_, it)| local.now_ns < it.running_until_ns && it.address != greeting.address) {
+            return Some(Verdict::Wait);
+        }
+
         let shares_shard = self.shared(local.map, peer).next().is_some();
         if shares_shard {
             // The copies of idle stores continue their histories, but a boot that still runs has no successor.

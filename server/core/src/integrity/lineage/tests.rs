@@ -4,7 +4,7 @@ use super::*;
 use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId};
 use ringkv_wire::msg::admin::InitOptions;
 use ringkv_wire::msg::greeting::Greeting;
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::ring::topology::{NodeInfo, ReplicaInfo, ReplicaRole};
 
 const REPLICA: ReplicaName = (ShardId::META, ReplicaId::INITIAL);
 
@@ -93,6 +93,21 @@ fn founded() -> ClusterMap {
 }
 
 #[test]
+fn replica_serves_with_a_majority_of_the_voters_after_its_move() {
+    let mut map = founded();
+    let replicas = &mut map.shards[0].replicas;
+    replicas.iter_mut().filter(|it| it.store == id(0)).for_each(|it| it.role = ReplicaRole::Joining);
+    replicas.push(ReplicaInfo { store: id(3), id: ReplicaId::INITIAL, role: ReplicaRole::Leaving });
+    let local = Local { now_ns: 3 * SECOND_NS, map: &map, position: 9, awaits_reset: false };
+    let [mut store, mut peer] = [0, 1].map(|n| Lineage::new(id(n), &map.nodes[n].address, Record::default()));
+    peer.tick(local, std::iter::empty());
+    let verdict = store.on_greeting(local, id(1), local.now_ns, &peer.greeting(local, id(0)));
+    assert_eq!(verdict, Verdict::Accept { is_new_boot: false });
+    store.tick(local, [LiveReplica { name: REPLICA, has_written: true }].into_iter());
+    assert_eq!(store.record().served_since(0), [REPLICA]);
+}
+
+#[test]
 fn store_without_replicas_moves_only_after_its_reports_have_ended() {
     let mut map = founded();
     map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.store != id(1)));
@@ -109,6 +124,21 @@ fn store_without_replicas_moves_only_after_its_reports_have_ended() {
     assert_eq!(leader.on_greeting(at(14), id(1), 0, &second), Verdict::Accept { is_new_boot: true });
     // Positions that were credited to the first boot would make the moved directory look like an older copy.
     assert_eq!(leader.boot_of(id(1)), 2);
+}
+
+#[test]
+fn unknown_store_at_another_address_waits_while_another_store_of_its_node_runs() {
+    let mut map = founded();
+    map.nodes[1].stores = 2;
+    let at = |now_ns| Local { now_ns, map: &map, position: 9, awaits_reset: false };
+    let sibling = StoreId { store: 1, ..id(1) };
+    let [original, copy] = [(id(1), "kv-2:7400"), (sibling, "other:7400")].map(|(store, address)| {
+        Lineage::new(store, &address.parse().unwrap(), Record::default()).greeting(at(0), id(0))
+    });
+    let mut store = Lineage::new(id(0), &map.nodes[0].address, Record::default());
+    assert_eq!(store.on_greeting(at(0), id(1), 0, &original), Verdict::Accept { is_new_boot: false });
+    assert_eq!(store.on_greeting(at(1), sibling, 0, &copy), Verdict::Wait);
+    assert_eq!(store.on_greeting(at(2 * SECOND_NS), sibling, 0, &copy), Verdict::Accept { is_new_boot: false });
 }
 
 #[test]
