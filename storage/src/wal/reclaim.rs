@@ -25,6 +25,8 @@ const BACKOFF_CALLS_MAX: u32 = 256;
 /// Retired segments, the partly preallocated segment, and the backoff state for preallocation.
 pub(crate) struct SegmentPool<F> {
     retired: VecDeque<Rc<SegmentFile<F>>>,
+    /// The paths of the retired segments that are being renamed or removed, or for which that has failed.
+    leftovers: Vec<String>,
     partial: Option<PartialSegment<F>>,
     skip_calls: u32,
     backoff_calls: u32,
@@ -38,6 +40,7 @@ impl<F> Default for SegmentPool<F> {
     fn default() -> SegmentPool<F> {
         SegmentPool {
             retired: VecDeque::new(),
+            leftovers: Vec::new(),
             partial: None,
             skip_calls: 0,
             backoff_calls: BACKOFF_CALLS_MIN,
@@ -98,6 +101,7 @@ impl<D: Disk> Wal<D> {
         let has_spare = state.prepared.len() > 1 || pool.partial.is_some();
         !ready
             || !pool.retired.is_empty()
+            || !pool.leftovers.is_empty()
             || next_oldest(state).is_some()
             || (may_shrink(state) && has_spare)
             || has_surplus(state)
@@ -272,7 +276,20 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
         wal.shared.retired.borrow_mut().retired.extend(obsolete.into_values().map(|segment| segment.handle));
     }
     release_descriptors(&wal).await;
-    prepare_and_wake(&wal).await
+    prepare_and_wake(&wal).await?;
+    Ok(remove_leftovers(&wal).await?)
+}
+
+/// Removes the retired segments that an I/O error has left. This comes last, so that a lasting error blocks no append.
+async fn remove_leftovers<D: Disk>(wal: &Wal<D>) -> Result<(), DiskError> {
+    let paths = wal.shared.retired.borrow().leftovers.clone();
+    for path in paths {
+        match wal.shared.disk.remove(&path).await {
+            Ok(()) | Err(DiskError::NotFound { .. }) => wal.shared.retired.borrow_mut().leftovers.remove(0),
+            Err(error) => return Err(error),
+        };
+    }
+    Ok(())
 }
 
 /// Number of the newest live segments that stay open for writing.
@@ -410,11 +427,13 @@ async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, Storage
             return Ok(false);
         };
         let Some(old) = pool.retired.remove(at) else { return Ok(false) };
+        pool.leftovers.push(old.path.clone());
         let state = wal.shared.state.borrow();
         (old, next_sequence(&state), state.options.segment_bytes)
     };
     if !can_reuse || old.bytes != bytes {
         remove(disk, old).await?;
+        wal.shared.retired.borrow_mut().leftovers.pop();
         disk.sync_dir(dir).await?;
         wal.shared.state.borrow_mut().stats.removed += 1;
         return Ok(true);
@@ -426,6 +445,7 @@ async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, Storage
         remove(disk, partial.handle).await?;
     }
     disk.rename(&old.path, &path).await?;
+    wal.shared.retired.borrow_mut().leftovers.pop();
     let file = disk.open(&path, OpenMode::Write).await?;
     let handle = SegmentFile { file, sequence, path, bytes };
     let seed = wal.shared.state.borrow().stream.seed;

@@ -65,6 +65,27 @@ fn segments_are_recycled_unless_pinned_by_unflushed_entries() {
     assert_eq!(wal.first_index(ShardId(1)), first);
 }
 
+#[test]
+fn io_error_leaks_no_retired_segment() {
+    for changes in 0.. {
+        let disk = FaultDisk::new(1);
+        let wal = with_shards(&disk, 1);
+        fill(&wal, 1, 100);
+        wal.set_flushed_index(ShardId(1), 100);
+        disk.fail_after(changes);
+        if block_on(wal.maintain()).is_ok() {
+            return assert!(changes > 4, "the round must rename and remove segments");
+        }
+        disk.heal();
+        if !wal.stats().poisoned {
+            assert!(wal.needs_maintenance());
+            block_on(wal.maintain()).unwrap();
+            let stats = wal.stats();
+            assert_eq!(segments(&disk).len() as u64, stats.segments + stats.prepared, "after {changes} changes");
+        }
+    }
+}
+
 /// A shard without a quorum may be unable to apply or flush its entries for hours.
 #[test]
 fn unflushable_entries_are_rewritten_and_pin_no_segment() {
