@@ -29,6 +29,8 @@ pub enum MetaMessage {
     Epoch(u64),
     /// A store's periodic report to the meta leader.
     Report(StoreReport),
+    /// The [`StoreReport::settled`] of this store, which the sender passes on to the meta leader.
+    Settled(StoreId, Vec<(ShardId, u64)>),
     /// The reply to a report: the meta leader, as far as the sender knows.
     Leader(Option<StoreId>),
     /// An admin request that the sender has received from a client, with the client's token if it has one. The meta

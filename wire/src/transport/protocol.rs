@@ -56,8 +56,8 @@ pub struct VersionMismatch {
 pub enum Feature {
     /// The sweeps of change logs, which add a kind of entry and a flag in the watch settings.
     Sweeps,
-    /// The meta message about undelivered eventual writes.
-    Undelivered,
+    /// The meta messages about undelivered eventual writes, and about the finished moves of another store.
+    MetaNotices,
     /// Reads that are served only from memory.
     CachedReads,
 }
@@ -66,7 +66,7 @@ impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::Sweeps | Feature::Undelivered | Feature::CachedReads => 13,
+            Feature::Sweeps | Feature::MetaNotices | Feature::CachedReads => 13,
         }
     }
 }

@@ -206,7 +206,7 @@ fn admin_replies_match_their_golden_text() {
 
 const SIZE: KeyspaceSize = KeyspaceSize { keyspace: KeyspaceId(3), shard: ShardId(0x0100_0002), bytes: 9 };
 
-fn further_meta_messages() -> [(MetaMessage, &'static str); 6] {
+fn further_meta_messages() -> [(MetaMessage, &'static str); 7] {
     let profile = NodeInfo::new(NodeId(5), "db1:7400".parse().expect("a valid address"), 2).profile();
     let report = StoreReport {
         profile: Some(NodeProfile { key: Some(NodeKey([0xab; 32])), versions: (10, 11), ..profile }),
@@ -233,6 +233,10 @@ fn further_meta_messages() -> [(MetaMessage, &'static str); 6] {
         (
             MetaMessage::Request(request, None),
             r#"{"request":[{"id":7,"command":"record_backup","ticket":{"term":2,"issued_ns":5}},null]}"#,
+        ),
+        (
+            MetaMessage::Settled(StoreId::new(2, 0), vec![(ShardId::META, 9)]),
+            r#"{"settled":[{"node":2,"store":0},[[0,9]]]}"#,
         ),
         (MetaMessage::Undelivered, r#""undelivered""#),
         (MetaMessage::RollCall, r#""roll_call""#),

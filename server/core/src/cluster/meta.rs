@@ -194,6 +194,11 @@ impl Controller {
         self.reports.record(&self.map, now, from, report);
     }
 
+    /// Records the [`StoreReport::settled`] of `store`, which another store has passed on.
+    pub fn on_settled(&mut self, store: StoreId, settled: Vec<(ShardId, u64)>) {
+        self.reports.record_settled(&self.map, store, settled);
+    }
+
     /// Records a store's answer to [`Output::describe`]. An answer to another leader is ignored.
     pub fn on_description(&mut self, from: StoreId, description: Description) {
         if self.tickets.is_of_this_term(description.ticket) && self.map.address(from).is_some() {

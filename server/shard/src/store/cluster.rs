@@ -162,6 +162,11 @@ impl ClusterHandler<'_> {
             MetaMessage::Map(map) => self.offer_map(map),
             MetaMessage::Epoch(epoch) => self.compare_epochs(from, epoch),
             MetaMessage::Report(report) => self.on_report(now, from, report),
+            MetaMessage::Settled(store, settled) => {
+                if let Some(controller) = self.controller() {
+                    controller.on_settled(store, settled);
+                }
+            }
             MetaMessage::Leader(leader) => self.on_leader_hint(now, from, leader),
             MetaMessage::Request(request, token) => {
                 if let Some(controller) = self.controller() {

@@ -171,6 +171,8 @@ pub(super) struct Reports {
     pub sizes: ShardSizes,
     /// The highest revision that each Raft group is known to have reached.
     settled: BTreeMap<ShardId, u64>,
+    /// The revisions in which the eventual replicas of each store have completed their parts.
+    settled_replicas: BTreeMap<StoreId, Vec<(ShardId, u64)>>,
     /// The time after which a store is silent, ns.
     timeout_ns: u64,
 }
@@ -187,6 +189,7 @@ impl Reports {
         self.timeout_ns = MISSED_REPORTS_MAX * report_interval_ns(map);
         self.nodes.retain(|&node, _| map.node(node).is_some());
         self.stores.retain(|store, _| map.node(store.node).is_some() && !map.is_expelled(store.node));
+        self.settled_replicas.retain(|store, _| map.node(store.node).is_some() && !map.is_expelled(store.node));
         self.has_news = true;
         self.sizes.recount(map);
         self.room.follow(map);
@@ -243,12 +246,7 @@ impl Reports {
             let log_bytes = change_log_sizes.get(&shard).copied().unwrap_or(0);
             self.has_news |= self.sizes.record(shard, bytes, log_bytes, map.settings.split_bytes);
         }
-        let is_current = |&(shard, revision): &(ShardId, u64)| map.shard(shard).is_some_and(|s| s.revision == revision);
-        report.settled.retain(is_current);
-        // A leader speaks for its Raft group. An eventual replica speaks only for itself, so its entry stays here.
-        for (shard, revision) in report.settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()) {
-            self.has_news |= self.settled.insert(shard, revision) != Some(revision);
-        }
+        self.record_settled(map, from, std::mem::take(&mut report.settled));
         report.damaged.retain(|&(shard, _)| map.shard(shard).is_some());
         report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
         report.rewriting.retain(|&shard| map.shard(shard).is_some());
@@ -287,6 +285,20 @@ impl Reports {
         store.full_since_ns = is_full.then(|| store.full_since_ns.unwrap_or(now.boot_ns));
         store.heard_ns = now.boot_ns;
         store.report = report;
+    }
+
+    pub fn record_settled(&mut self, map: &ClusterMap, store: StoreId, mut settled: Vec<(ShardId, u64)>) {
+        if map.address(store).is_none() || map.is_expelled(store.node) {
+            return;
+        }
+        settled.retain(|&(shard, revision)| map.shard(shard).is_some_and(|it| it.revision == revision));
+        // A leader speaks for its Raft group. An eventual replica speaks only for itself.
+        for (shard, revision) in settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()) {
+            self.has_news |= self.settled.insert(shard, revision) != Some(revision);
+        }
+        let known = self.settled_replicas.remove(&store).unwrap_or_default();
+        self.has_news |= known != settled;
+        self.settled_replicas.extend((!settled.is_empty()).then_some((store, settled)));
     }
 
     /// Returns whether `store` is joining a Raft group of `peer`, which is fit but does not reach it. If `peer` leads,
@@ -403,7 +415,7 @@ impl Reports {
 
     /// Returns whether the replica on `store` has completed its part in the current revision of the eventual `shard`.
     pub fn has_settled(&self, store: StoreId, shard: &ShardInfo) -> bool {
-        self.stores.get(&store).is_some_and(|record| record.report.settled.contains(&(shard.id, shard.revision)))
+        self.settled_replicas.get(&store).is_some_and(|settled| settled.contains(&(shard.id, shard.revision)))
     }
 
     /// Returns whether the Raft group of `shard` is known to have committed the shard's current revision.
@@ -523,7 +535,7 @@ impl Reports {
 
 /// Returns whether the `new` report of a store needs a pass. Sizes and the progress of transfers do not.
 fn has_news(old: &StoreReport, new: &StoreReport) -> bool {
-    let has_progressed = old.epoch != new.epoch || old.settled != new.settled || old.rewriting != new.rewriting;
+    let has_progressed = old.epoch != new.epoch || old.rewriting != new.rewriting;
     has_progressed || old.reset_token != new.reset_token || new.awaits_redundancy
 }
 

@@ -105,7 +105,7 @@ impl ClusterHandler<'_> {
             Some(controller) => {
                 let clock = report.clock;
                 controller.on_report(now, from, report);
-                if controller.may_have_undelivered() && self.env.map.has_feature(Feature::Undelivered) {
+                if controller.may_have_undelivered() && self.env.map.has_feature(Feature::MetaNotices) {
                     self.send_meta(from, MetaMessage::Undelivered);
                 }
                 if let Some(reading) = clock.filter(|_| self.env.map.address(from).is_some()) {
@@ -115,25 +115,26 @@ impl ClusterHandler<'_> {
                 Some(me)
             }
             None => {
-                // The sender may have no link to the meta leader. Any store can pass on that a Raft group has settled.
-                let map = &self.env.map;
-                let is_current = report.epoch == map.epoch;
-                let is_strong = |shard| map.shard(shard).is_some() && map.eventual_pool(shard).is_none();
-                for (shard, revision) in report.settled.into_iter().filter(|(shard, _)| is_current && is_strong(*shard))
-                {
-                    self.cluster.reporter.on_settled(shard, revision);
-                }
                 let leader = self.cluster.reporter.confirmed_leader().filter(|&leader| leader != me);
-                // The same holds for a new address, without which no client finds the sender.
-                let profile = report.profile.filter(|it| Some(&it.address) != map.address(from));
-                if let Some(leader) = leader.filter(|_| profile.is_some() && from.node != me.node) {
-                    let relayed = StoreReport { epoch: map.epoch, profile, ..StoreReport::default() };
-                    self.send_meta(leader, MetaMessage::Report(relayed));
+                if let Some(leader) = leader.filter(|_| from.node != me.node) {
+                    self.relay_report(leader, from, report);
                 }
                 leader
             }
         };
         self.send_meta(from, MetaMessage::Leader(leader));
+    }
+
+    /// Passes on a new address or the finished moves of `from`, which may have no link to the meta `leader`.
+    fn relay_report(&mut self, leader: StoreId, from: StoreId, report: StoreReport) {
+        let map = &self.env.map;
+        let profile = report.profile.filter(|it| Some(&it.address) != map.address(from));
+        if profile.is_some() {
+            let relayed = StoreReport { epoch: map.epoch, profile, ..StoreReport::default() };
+            self.send_meta(leader, MetaMessage::Report(relayed));
+        } else if !report.settled.is_empty() && report.epoch == map.epoch && map.has_feature(Feature::MetaNotices) {
+            self.send_meta(leader, MetaMessage::Settled(from, report.settled));
+        }
     }
 
     /// Records the clock in a report, and sends the time of most nodes to the stores that differ from it.
