@@ -122,7 +122,7 @@ ringkv_wire::handlers! {
 
     /// Changes Raft groups to match the map: their voters, their splits and their first snapshots.
     membership() -> MembershipHandler {
-        reads env;
+        reads env, health;
         changes shards, pins, wal, net, throttle, consensus, snapshots, counters, meter, events;
     } callers [ReconcileHandler]
 

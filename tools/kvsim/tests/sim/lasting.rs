@@ -117,6 +117,29 @@ fn leaders_leave_a_node_whose_appends_are_lost() {
 }
 
 #[test]
+fn leaders_do_not_return_at_once_to_a_node_that_was_far_behind() {
+    let harness = start(setup());
+    inject(&harness, 0, LastingFault::Filter(Direction::In, PacketFilter::Of(Link::Append)), 35_000);
+    keep_writing(&harness, 10, 30_000);
+    assert!(problems(&harness).contains("far behind"), "{}", problems(&harness));
+    wait_for_status(&harness, "healthy");
+    assert!(!harness.poll(15_000, || leaders(&harness, 0) > 0));
+    wait_for_balance(&harness);
+}
+
+#[test]
+fn leaders_do_not_return_to_a_node_that_is_nearly_slow_without_them() {
+    let harness = start(setup());
+    harness.cluster.kill(0, false);
+    inject(&harness, 0, LastingFault::SlowNetwork(20), 40_000);
+    harness.sleep(2_000);
+    harness.cluster.start(0);
+    harness.sleep(30_000);
+    assert_eq!((leaders(&harness, 0), problems(&harness)), (0, "healthy".to_owned()));
+    wait_for_balance(&harness);
+}
+
+#[test]
 #[ignore = "run by .ci/slow"]
 fn leaders_leave_a_full_disk() {
     assert_leaders_leave(LastingFault::FullDisk, "disk full");

@@ -9,7 +9,7 @@
 //! followers are, a successor could not commit its first entry, and reads would stop too.
 
 use super::peer::Peer;
-use super::speed::is_very_slow;
+use super::speed::{is_nearly_slow, is_very_slow};
 use super::{MS, Monitor, Priority, SLOW_SYNC_NS};
 use crate::raft::{Delays, Input, ProgressState, Raft, Role, quorum};
 use ringkv_wire::ids::{MemberId, StoreId};
@@ -35,6 +35,8 @@ const LINK_PATIENCE_NS: u64 = 800 * MS;
 const PATIENCE_FACTOR: u64 = 10;
 /// The longest wait before the first attempt to yield.
 const PATIENCE_NS_MAX: u64 = 15_000 * MS;
+/// The longest time for which leadership does not return to a voter that has caught up.
+const PROBATION_NS_MAX: u64 = 60_000 * MS;
 /// A transfer outlasts this round trip even with the shortest election timeout.
 const TRANSFER_ROUND_TRIP_NS: u64 = 120 * MS;
 /// The time between two attempts to yield. Each attempt pauses the shard's writes, so the time doubles.
@@ -166,7 +168,7 @@ impl Mark {
 }
 
 /// The leader's commit index at one time.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Goal {
     index: u64,
     at_ns: u64,
@@ -176,13 +178,17 @@ struct Goal {
 ///
 /// Under load, a healthy follower always lacks the newest entries, so its lag is measured in time. The leader notes its
 /// commit index as a goal, and sets the next goal when the follower has reached that one.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Follower {
     goal: Goal,
     /// The follower has all that was committed at this time.
     current_ns: u64,
     matched: u64,
     is_current: bool,
+    /// The time since which the follower has stalled.
+    stalled_since_ns: Option<u64>,
+    /// A follower that has long stalled has little capacity to spare, so it does not lead for as long again.
+    probation_end_ns: u64,
 }
 
 /// The progress of one Raft replica. All times are boot times.
@@ -274,7 +280,7 @@ impl Group {
         self.view.behind.clear();
         let newest = Goal { index: raft.commit(), at_ns: now_ns };
         for peer in voters {
-            let new = Follower { goal: newest, current_ns: now_ns, matched: 0, is_current: false };
+            let new = Follower { goal: newest, current_ns: now_ns, ..Follower::default() };
             let follower = self.followers.entry(peer.member).or_insert(new);
             if let Some(reached) = [newest, follower.goal].into_iter().find(|goal| peer.matched >= goal.index) {
                 follower.current_ns = reached.at_ns;
@@ -285,9 +291,14 @@ impl Group {
             let replies = now_ns < peer.last_contact_ns + lag_ns_max;
             follower.is_current = replies && lag_ns < lag_ns_max && peer.state == ProgressState::Replicate;
             follower.matched = peer.matched;
+            // A voter that is down or receives a snapshot is behind for a known reason.
+            let is_stalled = replies && lag_ns > stall_ns && peer.state != ProgressState::Snapshot;
+            follower.stalled_since_ns = is_stalled.then(|| follower.stalled_since_ns.unwrap_or(now_ns));
+            if let Some(since_ns) = follower.stalled_since_ns {
+                let end_ns = now_ns + (now_ns - since_ns).min(PROBATION_NS_MAX);
+                follower.probation_end_ns = follower.probation_end_ns.max(end_ns);
+            }
             if !follower.is_current {
-                // A voter that is down or receives a snapshot is behind for a known reason.
-                let is_stalled = replies && lag_ns > stall_ns && peer.state != ProgressState::Snapshot;
                 self.view.behind.push(Behind { store: peer.member.store, is_stalled });
             }
         }
@@ -333,7 +344,10 @@ impl Group {
         // An unable voter never qualifies, even if this replica is unable too.
         let leads_no_worse = state.priority_of(raft.shard()) <= self.view.priority.min(Priority::LowSpace);
         let is_election_short = state.sync_ns.max(self.view.delays.sync_ns) < SLOW_SYNC_NS;
-        leads_no_worse && !state.is_demoted && is_election_short && !self.is_distant(monitor, member)
+        // A link or a disk that is nearly slow without leaders would be slow with them.
+        let is_fit = !state.is_demoted && !is_nearly_slow(state.delay_ns, monitor.state().delay_ns);
+        let is_on_probation = self.followers.get(&member).is_some_and(|it| it.current_ns < it.probation_end_ns);
+        leads_no_worse && is_fit && !is_on_probation && is_election_short && !self.is_distant(monitor, member)
     }
 
     /// Returns the input with which a leader should yield now, if another voter would do better.

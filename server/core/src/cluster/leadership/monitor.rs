@@ -208,13 +208,7 @@ impl Monitor {
         // A peer with a stalled link may send no echoes, so its round trip is the last choice.
         let nearest = heard().map(|(_, peer)| peer).min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
         let nearest_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
-        let has_link_as_slow = |peer: &Peer, round_trip_ns| {
-            peer.heartbeat().and_then(|heartbeat| heartbeat.commit_ns).is_some_and(|ns| 2 * ns >= round_trip_ns)
-        };
-        let is_far_end_guilty = |far: &Peer| {
-            let mut near = self.fit_peers().filter(|peer| is_very_slow(far.round_trip_ns, Some(peer.round_trip_ns)));
-            !has_link_as_slow(far, far.round_trip_ns) && near.any(|peer| has_link_as_slow(peer, far.round_trip_ns))
-        };
+        let is_far_end_guilty = |far: &Peer| !far.has_link_as_slow(far.round_trip_ns) && self.is_slow_to_others(far);
         let is_to_blame = |(store, peer): &(&StoreId, &Peer)| {
             let is_preferred = |state: &&StoreState| (state.is_demoted, store.node) < (self.state.is_demoted, own);
             let fit = peer.state().filter(|state| state.priority == Priority::Fit && !peer.is_stalled());
@@ -224,6 +218,12 @@ impl Monitor {
         // Behind a saturated link, echoes are so rare that the averages would follow the growing queue only slowly.
         let awaited_ns = heard().map(|(_, peer)| peer.round_trip_ns.max(peer.unechoed_ns())).min().unwrap_or(0);
         heard().filter(is_to_blame).map(|(_, peer)| peer.round_trip_ns).fold(nearest_ns.max(awaited_ns), u64::max)
+    }
+
+    /// Returns whether a near peer has a link that is about as slow as the one to `far`.
+    fn is_slow_to_others(&self, far: &Peer) -> bool {
+        let mut near = self.fit_peers().filter(|peer| is_very_slow(far.round_trip_ns, Some(peer.round_trip_ns)));
+        near.any(|peer| peer.has_link_as_slow(far.round_trip_ns))
     }
 
     /// Updates the delays that the store reports, and returns the priority that follows from its speed alone.
@@ -326,19 +326,20 @@ impl Monitor {
         lacks_majority || linked.any(|peer| is_fitter(peer) && (own.has_fault() || !peer.is_new()))
     }
 
-    /// Returns the peers whose messages are seconds old, and that take the blame for this themselves.
+    /// Returns the peers whose messages are seconds old, if they take the blame for this or delay a near peer too.
     ///
     /// The queued heartbeats of such a store would prevent an election long after it has stepped down.
     pub fn backlogged_peers(&self) -> BTreeSet<StoreId> {
         let is_guilty =
             |state: &StoreState| is_very_slow(state.delay_ns.saturating_sub(state.sync_ns), Some(self.state.delay_ns));
         let late = self.peers.iter().filter(|(_, peer)| peer.round_trip_ns > BACKLOG_NS);
-        late.filter(|(_, peer)| peer.state().is_some_and(is_guilty)).map(|(&store, _)| store).collect()
+        let guilty = late.filter(|(_, peer)| peer.state().is_some_and(is_guilty) || self.is_slow_to_others(peer));
+        guilty.map(|(&store, _)| store).collect()
     }
 
-    /// Returns whether the heartbeats of `peer` arrive, and say that it is unfit.
-    pub fn calls_itself_unfit(&self, peer: StoreId) -> bool {
-        self.peers.get(&peer).and_then(Peer::state).map(fitness) > Some(Fitness::default())
+    /// Returns whether the heartbeats of `peer` arrive, and say that it has a fault now.
+    pub fn reports_fault(&self, peer: StoreId) -> bool {
+        self.peers.get(&peer).and_then(Peer::state).is_some_and(|state| fitness(state).has_fault())
     }
 
     /// Returns the fitness of the peers that call themselves unfit. A peer whose links have stalled counts as unable.

@@ -202,6 +202,11 @@ impl Peer {
         self.heartbeat().map(|heartbeat| &heartbeat.state)
     }
 
+    /// Returns whether the peer reports a commit time of at least half of `round_trip_ns`.
+    pub fn has_link_as_slow(&self, round_trip_ns: u64) -> bool {
+        self.heartbeat().and_then(|heartbeat| heartbeat.commit_ns).is_some_and(|ns| 2 * ns >= round_trip_ns)
+    }
+
     /// Returns whether the peer's heartbeats arrive, or its bulk link delivers.
     pub fn is_alive(&self) -> bool {
         self.heartbeat().is_some() || self.bulk_ticks < SILENT_TICKS

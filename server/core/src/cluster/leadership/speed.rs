@@ -236,6 +236,11 @@ pub(super) fn is_very_slow(own_ns: u64, others_ns: Option<u64>) -> bool {
     exceeds(own_ns, others_ns, VERY_SLOW_MARGIN_NS)
 }
 
+/// Returns whether `own_ns` is above half of the limit for a slow store.
+pub(super) fn is_nearly_slow(own_ns: u64, others_ns: u64) -> bool {
+    exceeds(2 * own_ns, Some(others_ns.min(REPORTED_NS_MAX)), SLOW_MARGIN_NS)
+}
+
 /// Returns whether `own_ns` is far above the median of the peers. Without peers it never is.
 fn exceeds(own_ns: u64, median_ns: Option<u64>, margin_ns: u64) -> bool {
     let Some(median_ns) = median_ns else { return false };

@@ -72,7 +72,7 @@ impl HealthHandler<'_> {
         let config = replica.config();
         // A learner that cannot save its map sends no heartbeats. Only the meta leader hears of its fault.
         let is_reported = |store| self.cluster.active_controller().is_some_and(|it| it.is_faulty(store));
-        let is_unfit = |store| self.health.monitor.calls_itself_unfit(store) || is_reported(store);
+        let is_unfit = |store| self.health.monitor.reports_fault(store) || is_reported(store);
         let is_sound = |store: StoreId| !self.env.is_down(store.node) && !is_unfit(store);
         let is_cut_off = |it: &MemberId| !self.net.links.health(it.store).is_usable() && is_sound(it.store);
         // Without a new replica, a leaving leader may need each voter that stays for the next majority.

@@ -43,7 +43,11 @@ impl MembershipHandler<'_> {
                     self.counters.configurations_proposed += u64::from(is_appended);
                 }
                 ReconcileStep::TransferLeader(to) => {
-                    self.raft().step(slot, now, Input::TransferLeader { to: Some(to) })
+                    // The voter with the longest log may have a fault.
+                    let is_wanted = |member| wanted.contains(&member);
+                    let best = state.replica.group.successor(&self.health.monitor, &state.replica.raft, is_wanted);
+                    let to = Some(best.map_or(to, |best| best.member));
+                    self.raft().step(slot, now, Input::TransferLeader { to })
                 }
                 ReconcileStep::Settled if !info.is_serving() => self.propose_seal(now, slot),
                 ReconcileStep::Settled if info.state == ShardState::Forming && self.awaits_followers(now, slot) => {}

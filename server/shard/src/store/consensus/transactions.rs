@@ -428,7 +428,13 @@ impl TransactionHandler<'_> {
         let leader_hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
         let routes = &mut self.consensus.transactions.routes;
         // A slow relay delivers seconds late. That looks like a silent leader, and would keep the messages on relays.
-        let is_slow = |store| self.env.unfit_peers.get(&store).is_some_and(|it| it.priority == Priority::Slow);
+        // An unable store may be slow too. A store that shares no shard with this one is judged by its siblings.
+        let is_slow = |store: StoreId| {
+            let is_peer = links.peers().contains(&store);
+            let node = StoreId { store: 0, ..store }..=StoreId { store: u16::MAX, ..store };
+            let mut known = self.env.unfit_peers.range(if is_peer { store..=store } else { node });
+            known.any(|(_, it)| matches!(it.priority, Priority::Slow | Priority::Unable))
+        };
         let health = |store| match links.health(store) {
             LinkHealth::Up if is_slow(store) => LinkHealth::Suspect,
             health => health,
