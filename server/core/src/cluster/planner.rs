@@ -28,7 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use stores::Totals;
 use target::Target;
 
-/// Maximum number of replicas that one store receives at a time.
+/// Maximum number of replicas that one store receives at a time. The moves of shards without a sound quorum count
+/// apart, because they may never end.
 pub const INCOMING_PER_STORE_MAX: usize = 2;
 
 /// Why a replica moves. The variants are in order of priority, the most urgent first.
@@ -252,9 +253,14 @@ fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
     let disks = Disks::new(&nodes.list);
     let meta_pool = cluster.pools.iter().find(|pool| pool.meta).map(|pool| pool.id);
     let mut busy = BTreeSet::new();
-    let mut incoming: BTreeMap<StoreId, usize> = BTreeMap::new();
+    let mut incoming: BTreeMap<(StoreId, bool), usize> = BTreeMap::new();
     let mut sources = BTreeSet::new();
-    for shard in cluster.shards() {
+    let mut impaired = BTreeSet::new();
+    for (pool, shard) in cluster.pools.iter().flat_map(|pool| pool.shards.iter().map(move |shard| (pool, shard))) {
+        let hosts = shard.replicas.iter().filter_map(|replica| Some(nodes.list[nodes.host(replica)?]));
+        if hosts.filter(|node| node.is_up() && !node.closed).count() < pool.quorum(shard.replicas.len()) {
+            impaired.insert(shard.id);
+        }
         let Some(moving) = shard.moving else { continue };
         busy.insert(shard.id);
         // A move that may be waiting for a failed node must not keep the other replicas on a full disk.
@@ -262,7 +268,7 @@ fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
             sources.extend(moving.from.map(|from| from.node));
         }
         if let Some(to) = moving.to {
-            *incoming.entry(to.store).or_default() += 1;
+            *incoming.entry((to.store, impaired.contains(&shard.id))).or_default() += 1;
         }
     }
     let may_start = |step: &Move| {
@@ -277,7 +283,7 @@ fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
         if step.reason == Reason::Space && source.is_some_and(|source| sources.contains(&source)) {
             return false;
         }
-        let count = incoming.entry(to).or_default();
+        let count = incoming.entry((to, impaired.contains(&step.shard))).or_default();
         let limit = if step.reason <= Reason::Missing { Watermark::High } else { Watermark::Low };
         let promised_bytes = nodes.list[node].disk.map_or(0, |disk| disk.promised_bytes);
         let is_meta = Some(step.shard.pool()) == meta_pool;

@@ -42,8 +42,12 @@ pub(super) fn advance(map: &mut ClusterMap, health: &Health, reports: &Reports, 
 }
 
 /// Unlists the replicas of `shard` that are not among `kept`, in the map of `epoch`.
-pub(crate) fn keep_owners(shard: &mut ShardInfo, kept: Vec<ReplicaInfo>, epoch: u64) {
+pub(crate) fn keep_owners(shard: &mut ShardInfo, mut kept: Vec<ReplicaInfo>, epoch: u64) {
     if kept.len() < shard.replicas.len() {
+        // An uncounted leaver may lack acknowledged writes, so it must not count again while the others can serve.
+        let staying = kept.iter().filter(|replica| replica.role == ReplicaRole::Staying).count();
+        let leaver = shard.uncounted_leaver().filter(|_| 2 * staying >= shard.replicas.len());
+        kept.retain(|replica| Some(replica) != leaver);
         shard.replicas = kept;
         shard.revision = epoch;
         // Without a successor, the shard needs its leaving replica again. The planner removes any surplus later.

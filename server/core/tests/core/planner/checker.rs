@@ -64,16 +64,27 @@ fn check_batch(cluster: &Cluster, plan: &Plan) -> Verdict {
     let shards = cluster.pools.iter().flat_map(|pool| &pool.shards);
     let moving: BTreeMap<_, _> = shards.filter_map(|shard| Some((shard.id, shard.moving?))).collect();
     let first: BTreeMap<ShardId, &Move> = plan.moves.iter().rev().map(|step| (step.shard, step)).collect();
-    let mut incoming = BTreeMap::<StoreId, usize>::new();
-    moving.values().filter_map(|moving| moving.to).for_each(|to| *incoming.entry(to.store).or_default() += 1);
+    // The moves of the shards without a sound quorum have a limit of their own.
+    let is_sound = |id: ShardId| {
+        let mut shards = cluster.pools.iter().flat_map(|pool| pool.shards.iter().map(move |shard| (pool, shard)));
+        let (pool, shard) = shards.find(|(_, shard)| shard.id == id).expect("the shard exists");
+        let is_closed = |replica: &Replica| working(cluster, replica.store).is_some_and(|node| node.closed);
+        let replicas = shard.replicas.iter().map(|it| Replica { lost: it.lost || is_closed(it), ..*it });
+        has_quorum(cluster, pool.eventual, &Vec::from_iter(replicas))
+    };
+    let mut incoming = BTreeMap::<(StoreId, bool), usize>::new();
+    for (&shard, to) in moving.iter().filter_map(|(shard, moving)| Some((shard, moving.to?))) {
+        *incoming.entry((to.store, is_sound(shard))).or_default() += 1;
+    }
     let mut started = BTreeSet::new();
     for step in &plan.batch {
         require(started.insert(step.shard), "two moves of a shard")?;
         require(first.get(&step.shard) == Some(&step), "not the shard's first move")?;
         require(moving.contains_key(&step.shard) == (step.reason == Reason::Cancel), "the shard is moving")?;
         let Some(to) = step.to else { continue };
-        *incoming.entry(to).or_default() += 1;
-        require(incoming[&to] <= 2, "too many incoming")?;
+        let count = incoming.entry((to, is_sound(step.shard))).or_default();
+        *count += 1;
+        require(*count <= 2, "too many incoming")?;
     }
     Ok(())
 }

@@ -36,6 +36,38 @@ fn leader_that_cannot_reach_the_new_replica_hands_over() {
 }
 
 #[test]
+fn leader_that_cannot_reach_a_demoted_new_replica_hands_over() {
+    let harness = Setup { nodes: 4, shards: 4, ..Setup::default() }.start();
+    let leader = harness.leader(SHARD);
+    let target = (0..4).find(|&n| harness.shard_view(n, SHARD).is_none()).expect("one node has no replica");
+    // Each repetition doubles the demotion.
+    for pause_ms in [12_000, 22_000, 3_000] {
+        inject(&harness, target, LastingFault::HungDisk, 9_000);
+        harness.sleep(9_000 + pause_ms);
+    }
+    let drained = harness.cluster.nodes[leader].id().expect("the node has joined");
+    inject(&harness, leader, LastingFault::Filter(Direction::To(target), PacketFilter::Of(Link::Bulk)), FAULT_MS);
+    harness.admin(Command::Drain(drained));
+    let has_left = || !harness.shards_on(drained).contains(&SHARD);
+    assert!(harness.poll(MOVE_MS, has_left), "{:?}", harness.cluster.map().shards);
+}
+
+#[test]
+fn leaving_leader_does_not_hand_over_to_a_faulty_voter() {
+    let harness = Setup { nodes: 5, shards: 32, ..Setup::default() }.start();
+    inject(&harness, 0, LastingFault::Filter(Direction::Out, PacketFilter::Above(1_400)), FAULT_MS);
+    harness.sleep(8_000);
+    let drained = harness.cluster.nodes[1].id().expect("the node has joined");
+    harness.admin(Command::Drain(drained));
+    let has_led = std::cell::Cell::new(false);
+    harness.run_until(MOVE_MS, || {
+        has_led.set(has_led.get() || super::leaders(&harness, 0) > 0);
+        harness.shards_on(drained).is_empty()
+    });
+    assert!(!has_led.get() && harness.shards_on(drained).len() < 8, "{:?}", harness.shards_on(drained));
+}
+
+#[test]
 fn leaving_leader_that_cannot_reach_a_staying_voter_hands_over() {
     let harness = Setup { shards: 16, ..Setup::default() }.start();
     inject(&harness, 0, LastingFault::Filter(Direction::To(1), PacketFilter::Of(Link::Append)), FAULT_MS);
@@ -66,6 +98,20 @@ fn eventual_move_does_without_an_owner_whose_links_stay_stalled() {
         assert!(harness.poll(MOVE_MS, is_settled), "{:?}", harness.shard());
         assert_eq!(harness.stored(newcomer, "key"), ["value"]);
     }
+}
+
+#[test]
+fn eventual_move_ends_although_its_newcomer_has_lost_the_meta_leader() {
+    let harness = Setup { nodes: 4, ..Setup::eventual() }.start();
+    let leader = harness.leader(ShardId::META);
+    let [first, second, _] = harness.owners();
+    let drained = if harness.machine(first) == leader { second } else { first };
+    let newcomer = harness.machine(harness.drain(drained));
+    assert_ne!(newcomer, leader);
+    inject(&harness, leader, LastingFault::Cut(Direction::With(newcomer)), FAULT_MS);
+    assert_eq!(harness.shard().state, ShardState::Moving);
+    assert!(harness.poll(MOVE_MS, || harness.shard().state == ShardState::Settled), "{:?}", harness.shard());
+    assert_eq!(harness.leader(ShardId::META), leader);
 }
 
 /// Starts to shrink an eventual pool from 4 owners to 3. Returns the staying owners, and then the leaver.
@@ -107,6 +153,21 @@ fn leaver_of_a_shrinking_eventual_pool_completes_no_quorum() {
         assert!(harness.run(async move { key.get().await }).is_err());
         assert_eq!(harness.phase(leaver), Some(Phase::Established));
     }
+}
+
+#[test]
+fn leaver_of_a_shrinking_eventual_pool_does_not_count_again_after_an_eviction() {
+    let (harness, [_, _, evicted, leaver]) = shrink_from_four();
+    let replica = *harness.shard().uncounted_leaver().expect("the pool shrinks");
+    let no_pulls = LastingFault::Filter(Direction::Both, PacketFilter::Of(Link::Bulk));
+    inject(&harness, harness.machine(leaver), no_pulls, FAULT_MS);
+    harness.kill(evicted);
+    harness.sleep(5_000);
+    assert!(harness.shard().replicas.contains(&replica));
+    harness.admin(Command::Evict { node: evicted, force: true, keep_tokens: false });
+    harness.wait_until("the evicted owner has left", || !harness.is_owner(evicted));
+    assert!(harness.shard().has_removed(replica.member()), "{:?}", harness.shard());
+    assert_eq!(harness.update(&harness.key("k0").strict(), blind_put("value")), 2);
 }
 
 #[test]
