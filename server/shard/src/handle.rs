@@ -57,6 +57,8 @@ pub struct ShardView {
     pub is_corrupt: bool,
     /// Whether the replica has deleted its tree to fit a snapshot, and has no state until then.
     pub is_discarded: bool,
+    /// Whether the replica needs a snapshot that does not fit on its disk.
+    pub lacks_space: bool,
 }
 
 /// The depths of a store's queues. Each queue is bounded, which the simulator checks.

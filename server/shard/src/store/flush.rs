@@ -144,7 +144,7 @@ impl FlushHandler<'_> {
             Ok(()) => {
                 state.observe_activity(now);
                 self.counters.flushes += 1;
-                self.wal.on_table_written();
+                self.wal.on_space_available();
                 tracing::debug!(store = %self.env.config.id, shard = %key.shard, index, "flushed");
             }
             Err(error) => {

@@ -111,6 +111,7 @@ mod tests {
             commit_records: 0,
             is_corrupt: false,
             is_discarded: false,
+            lacks_space: false,
         };
         let id = StoreId::new(1, 0);
         let queues = StoreQueues::default();

@@ -152,7 +152,10 @@ impl ReconcileHandler<'_> {
             ReplicaTaskResult::TreeDropped(shard, result) => {
                 changes.running.remove(&shard);
                 match result {
-                    Ok(()) => _ = changes.orphans.remove(&shard),
+                    Ok(()) => {
+                        changes.orphans.remove(&shard);
+                        self.wal.on_space_available();
+                    }
                     Err(error) => {
                         changes.orphans.insert(shard, now.boot_ns + DROP_RETRY_NS);
                         tracing::warn!(

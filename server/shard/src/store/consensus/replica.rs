@@ -228,9 +228,10 @@ impl RaftReplica {
         self.repair.is_discarded
     }
 
-    /// Returns whether no snapshot fits in the place of the discarded tree. The disk may be far from full.
+    /// Returns whether the replica needs a snapshot that does not fit. The disk may be far from full.
     pub(crate) fn lacks_space_for_tree(&self) -> bool {
-        self.repair.is_discarded && self.repair.lacks_space
+        let is_needed = |(index, term)| self.repair.is_discarded || self.raft.needs_snapshot(index, term);
+        self.repair.oversized_offer.is_some_and(is_needed)
     }
 
     /// Returns whether the replica has stopped for good, because it is being deleted or the store has failed.
@@ -473,8 +474,8 @@ pub(super) struct Repair {
     pub(super) is_discarded: bool,
     /// The size of those tables, or 0 after a restart. A smaller snapshot may use the whole reserve.
     pub(super) discarded_bytes: u64,
-    /// Whether the last offered snapshot did not fit on the disk.
-    pub(super) lacks_space: bool,
+    /// The index and term of the last offer, if it did not fit and no full disk explains that.
+    pub(super) oversized_offer: Option<(u64, u64)>,
     /// The last index and term of the offer for which they were deleted, or `None` after a restart.
     pub(super) discarded_for: Option<(u64, u64)>,
     /// The replica has had no space for a committed entry since the last tick.

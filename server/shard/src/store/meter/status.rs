@@ -39,6 +39,7 @@ impl Store {
                 commit_records: state.replica.transactions().commit_count(),
                 is_corrupt: status.corruption.is_some(),
                 is_discarded: state.replica.has_discarded_tree(),
+                lacks_space: state.replica.lacks_space_for_tree(),
             }
         });
         StoreView {

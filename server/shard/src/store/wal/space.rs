@@ -203,7 +203,8 @@ impl WalState {
         }
     }
 
-    pub(crate) fn on_table_written(&mut self) {
+    /// Records that a table was written or a tree was deleted, so that an earlier lack of space no longer counts.
+    pub(crate) fn on_space_available(&mut self) {
         self.space.no_space_until_ns = 0;
     }
 

@@ -77,18 +77,23 @@ async fn grow_and_delete(cluster: Rc<Cluster>, caller: Caller) {
 }
 
 /// Returns whether the disk of machine `n` is below the low watermark, at which twice the reserve is free. A node that
-/// has discarded a tree for lack of space must also have room for its successor, which another store holds.
+/// awaits a snapshot for lack of space must also have room for those tables, which another store holds.
 pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
     let Some(&disk_bytes) = cluster.plan.disk_bytes.get(n) else { return true };
     let node = &cluster.nodes[n];
     let views = cluster.views();
-    let mut replicas = views.iter().filter(|view| Some(view.id.node) == node.id()).flat_map(|view| &view.shards);
     let table_bytes = |view: &StoreView| {
         let tables = format!("{}/tables", store_dir(view.id.store, view.map.reset_epoch(view.id)));
         Some(cluster.nodes[cluster.index_of(view.id.node)?].disk().used_by_prefix(&tables))
     };
-    let has_discarded = replicas.any(|replica| replica.is_discarded);
-    let awaited_bytes = if has_discarded { views.iter().filter_map(table_bytes).max().unwrap_or(0) } else { 0 };
+    let largest_bytes = || views.iter().filter_map(table_bytes).max().unwrap_or(0);
+    let awaited_bytes_of = |view: &StoreView| match &view.shards {
+        replicas if replicas.iter().any(|it| it.is_discarded) => largest_bytes(),
+        replicas if replicas.iter().any(|it| it.lacks_space) => largest_bytes() - table_bytes(view).unwrap_or(0),
+        _ => 0,
+    };
+    let own = views.iter().filter(|view| Some(view.id.node) == node.id());
+    let awaited_bytes = own.map(awaited_bytes_of).max().unwrap_or(0);
     let reserve_bytes = cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
     // A compaction can fill and free the disk between two calls.
     let was_full = node.disk().take_least_free_bytes() < reserve_bytes;

@@ -190,6 +190,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         prepared_parts: 0,
         commit_records: 0,
         is_discarded: false,
+        lacks_space: false,
         is_corrupt: false,
     });
     StoreView {

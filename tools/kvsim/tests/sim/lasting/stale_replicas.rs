@@ -26,6 +26,24 @@ fn miss_deletes(shards: usize, wal_retention_bytes: u64) -> Harness {
     harness
 }
 
+#[test]
+fn status_names_a_snapshot_that_does_not_fit_on_a_disk_with_space() {
+    let limits =
+        StoreLimits { wal_retention_bytes: SHORT_WAL_BYTES, disk_reserve_bytes: Some(4 << 20), ..setup().limits };
+    let harness = Setup { shards: 1, limits, ..setup() }.start();
+    harness.cluster.kill(0, false);
+    (0..3).for_each(|n| harness.disk(n).set_size(Some(if n == 0 { 10 << 20 } else { 24 << 20 })));
+    for n in 0..600 {
+        assert!(harness.put(&format!("large{n}"), VALUE_BYTES));
+        harness.sleep(20);
+    }
+    harness.cluster.start(0);
+    wait_for_status(&harness, "no space to rebuild");
+    assert!(!problems(&harness).contains("disk full"));
+    harness.disk(0).set_size(None);
+    wait_for_status(&harness, "healthy");
+}
+
 fn wait_for_writes(harness: &Harness) {
     for n in 0..KEYS {
         let is_written = (0..60)

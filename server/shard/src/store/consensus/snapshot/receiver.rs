@@ -143,7 +143,8 @@ impl SnapshotHandler<'_> {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
         }
         let plan = if uses_reserve { self.plan_catch_up(slot, &tables) } else { CatchUp::Fetch };
-        self.shards[slot].replica.repair.lacks_space = plan == CatchUp::Wait;
+        let is_oversized = plan == CatchUp::Wait && (is_discarded || self.wal.space.level == Level::Enough);
+        self.shards[slot].replica.repair.oversized_offer = is_oversized.then_some((index, index_term));
         if plan == CatchUp::Discard {
             self.discard_tree(slot, index, index_term);
         }
