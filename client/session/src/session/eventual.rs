@@ -138,7 +138,17 @@ impl EventualRouteHandler<'_> {
         let number = self.eventual.submitted;
         let settings = Settings { keyspace, kind: OpKind::Get, quorum, is_strict: false };
         let queue = self.eventual.queues.entry((shard, Route::Any)).or_default();
-        queue.ops.push_back(QueuedOp { call, number, settings, bytes, is_last_write: true, declines: 0, update: None });
+        queue.ops.push_back(QueuedOp {
+            call,
+            number,
+            settings,
+            bytes,
+            is_last_write: true,
+            declines: 0,
+            tried: Default::default(),
+            has_expired: false,
+            update: None,
+        });
         prefetch_ahead(queue.ops.back());
     }
 

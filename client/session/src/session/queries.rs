@@ -250,6 +250,10 @@ impl QueryHandler<'_> {
             progress.begin_attempt(shard.target_of(lane))
         });
         self.stats.retries += u64::from(attempt > 0);
+        // The search for the leader must not spend the wait of a long poll on each silent replica.
+        if attempt > 0 && pending.wait_ms() > 0 {
+            self.requests.probe(self.config, self.conns, now, key, self.map.epoch());
+        }
         let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
         let mut body = std::mem::take(&mut self.requests.scratch);
         body.clear();
@@ -298,7 +302,7 @@ impl QueryHandler<'_> {
         if lane.is_stale() {
             shard.stale_reads(lane).avoid(now, store);
         } else if sent_ns >= shard.changed_ns {
-            shard.target = shard.next_replica(shard.target);
+            shard.on_request_lost(store, sent_ns);
             shard.changed_ns = now.boot_ns;
         }
         self.queries.retry(self.rng, now, pending, false);
@@ -347,7 +351,7 @@ impl QueryReplyHandler<'_> {
             let hint = header.leader.filter(|&leader| Some(leader) != meta.from && shard.replicas.contains(&leader));
             has_hint = hint.is_some();
             if meta.from == Some(shard.target) {
-                shard.target = hint.unwrap_or_else(|| shard.next_replica(shard.target));
+                shard.redirect(shard.target, hint);
             }
             if decision == RetryDecision::RefreshMap || (!has_hint && header.epoch > self.map.epoch()) {
                 self.map.refresh(Refresh::Urgent);

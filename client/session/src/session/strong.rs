@@ -105,12 +105,16 @@ pub(crate) struct ShardState {
     pub failures: u32,
     /// Redirects followed without a backoff since the last success.
     pub redirects: u32,
+    /// The replica whose hint has led to the target, until the target has answered.
+    pub hinted_by: Option<StoreId>,
     /// Backoff for the whole shard: nothing is sent before this time. 0 means no backoff.
     pub ready_ns: u64,
     /// While a reconnect to a failing replica is in progress, the time at which another replica may be tried. Else 0.
     pub retry_ns: u64,
     /// The time at which the target or backoff last changed. Failures of older requests do not change them again.
     pub changed_ns: u64,
+    /// The time at which the last successful request was sent.
+    served_ns: u64,
     /// The shard's ancestors that the session has known. Their writes in flight may still come to this shard.
     pub ancestors: Vec<usize>,
     /// True if the current map no longer lists the shard, or if the shard has split.
@@ -186,10 +190,34 @@ impl ShardState {
 
     /// Returns the replica after `store` in round-robin order. During a move, a node may have two replicas. They share
     /// its faults and name the same leader, so another node comes first.
+    ///
+    /// After a wrong hint, the order goes on from the hint's sender. An outdated replica could otherwise send the
+    /// session past the leader in every round.
     pub fn next_replica(&self, store: StoreId) -> StoreId {
-        let at = self.replicas.iter().position(|&r| r == store).map_or(0, |at| at + 1);
-        let mut following = self.replicas[at..].iter().chain(&self.replicas[..at]).copied();
+        let last = self.hinted_by.filter(|_| store == self.target).unwrap_or(store);
+        let at = self.replicas.iter().position(|&r| r == last).map_or(0, |at| at + 1);
+        let mut following = self.replicas[at..].iter().chain(&self.replicas[..at]).copied().filter(|&it| it != store);
         following.clone().find(|it| it.node != store.node).or(following.next()).unwrap_or(store)
+    }
+
+    /// Changes the target to `hint`, or else to the next replica, because `tried` has not served.
+    pub fn redirect(&mut self, tried: StoreId, hint: Option<StoreId>) {
+        self.target = hint.unwrap_or_else(|| self.next_replica(tried));
+        self.hinted_by = hint.and(self.hinted_by.or(Some(tried)));
+    }
+
+    /// Leaves `store`, which has not answered a request from `sent_ns`, unless it has served a later one.
+    pub fn on_request_lost(&mut self, store: StoreId, sent_ns: u64) {
+        // The target may be the leader by now, whichever store the request went to.
+        if store == self.target && sent_ns >= self.served_ns {
+            self.redirect(store, None);
+        }
+    }
+
+    /// Changes the target to a `store` that no hint has named, or that has confirmed its hint.
+    pub fn set_target(&mut self, store: StoreId) {
+        self.target = store;
+        self.hinted_by = None;
     }
 }
 
@@ -319,7 +347,8 @@ impl Shards {
         if meta.header.status == Status::Ok {
             shard.failures = 0;
             shard.redirects = 0;
-            shard.target = meta.from.unwrap_or(shard.target);
+            shard.served_ns = meta.sent_ns;
+            shard.set_target(meta.from.unwrap_or(shard.target));
         }
     }
 }

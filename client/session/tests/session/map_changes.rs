@@ -120,11 +120,13 @@ fn retry_leaves_a_node_that_has_two_replicas() {
         shard.state = ShardState::Moving;
         shard.revision = epoch;
     });
-    let (_, request) = w.send_put();
-    w.reject(&request, Status::NotLeader, Some(last));
-    let request = w.poll_request();
+    let (_, mut request) = w.send_put();
+    while request.store != last {
+        w.reject(&request, Status::NotLeader, None);
+        request = w.request_after_ms(20);
+    }
     w.reject(&request, Status::NotLeader, None);
-    assert_eq!(w.request_after_ms(10).store, first);
+    assert_eq!(w.request_after_ms(20).store, first);
 }
 
 #[test]

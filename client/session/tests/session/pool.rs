@@ -180,11 +180,8 @@ fn responsive_pool_outlasts_one_timeout_of_a_silent_connection_but_not_two() {
         assert_eq!(w.session.stats().lost, timeouts);
         assert_eq!(w.open.contains_key(&unanswered.conn), stays_open);
 
-        // The retry asks a follower, which redirects it to the leader.
-        let retry = w.next_request();
-        w.reject(&retry, Status::NotLeader, Some(unanswered.store));
-        w.poll();
-        w.requests.clear();
+        // The leader has served a later request, so it gets the retry.
+        assert!(!stays_open || w.next_request().store == unanswered.store);
     }
 }
 

@@ -161,6 +161,51 @@ fn without_leader_hint_replicas_are_tried_with_backoff() {
 }
 
 #[test]
+fn outdated_hint_does_not_keep_the_session_from_the_leader() {
+    for is_down in [false, true] {
+        let mut w = World::ready();
+        let [outdated, leader, former] = w.replicas("key")[..] else { panic!("the shard has 3 replicas") };
+        if is_down {
+            w.disconnect_where(|store| store == former);
+            w.down.insert(former);
+        }
+        w.get("key");
+        w.poll();
+        let reaches_leader = (0..3).any(|_| {
+            let request = w.request_after_ms(200);
+            w.reject(&request, Status::NotLeader, Some(former).filter(|_| request.store == outdated));
+            w.poll();
+            request.store == leader
+        });
+        assert!(reaches_leader, "the former leader is down: {is_down}");
+    }
+}
+
+#[test]
+fn repeated_long_poll_leaves_a_silent_replica_after_the_attempt_timeout() {
+    let mut w = World::ready();
+    let shard = w.shard("key").id;
+    w.submit(Command::Query(Query { shard, keyspace: KEYSPACE, kind: QueryKind::Watch, payload: Bytes::new() }));
+    let first = w.poll_request();
+    w.reject(&first, Status::NotLeader, None);
+    w.auto_map_replies = false;
+    w.advance_ms(1_500);
+    let polled = Vec::from_iter(w.requests.iter().filter(|it| it.kind == Kind::Query).map(|it| it.store));
+    assert_eq!(polled, w.replicas("key")[1..]);
+}
+
+#[test]
+fn timeout_does_not_leave_a_leader_that_has_served_a_later_request() {
+    let mut w = World::ready();
+    let (_, unanswered) = w.send_put();
+    w.advance_ms(10);
+    w.get("key");
+    let read = w.poll_request();
+    w.reply_read(&read, &[ReadResult::Absent]);
+    assert_eq!(w.request_after_ms(1_200).store, unanswered.store);
+}
+
+#[test]
 fn redirect_loop_backs_off() {
     let mut w = World::ready();
     w.get("key");

@@ -75,6 +75,8 @@ pub struct World {
     pub dialed: Vec<Address>,
     /// If true, `poll` replies to map requests automatically.
     pub auto_map_replies: bool,
+    /// The stores that call themselves unfit in their map replies.
+    pub unfit: BTreeSet<StoreId>,
     /// The older maps of nodes that have not received `map` yet.
     pub stale_maps: BTreeMap<NodeId, ClusterMap>,
     random: u64,
@@ -113,6 +115,7 @@ impl World {
             aliases: BTreeMap::new(),
             dialed: Vec::new(),
             auto_map_replies: false,
+            unfit: BTreeSet::new(),
             stale_maps: BTreeMap::new(),
             random: 0,
             log_time_lead_ms: 0,
@@ -313,7 +316,8 @@ impl World {
         let mut body = Vec::new();
         let map = self.map_of(request.store);
         let is_outdated = node::decode_map_request(request.body.clone()).expect("valid map request") < map.epoch;
-        let header = StatusHeader { epoch: map.epoch, ..self.header(Status::Ok) };
+        let leader = self.unfit.get(&request.store).copied();
+        let header = StatusHeader { epoch: map.epoch, leader, ..self.header(Status::Ok) };
         node::encode_map_reply(&header, is_outdated.then_some(map), &mut body);
         self.reply(request, Kind::MapReply, &body);
     }

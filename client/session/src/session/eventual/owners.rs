@@ -4,6 +4,7 @@
 //! a key, so last-writer-wins keeps their order whatever the nodes' clocks say. An owner that has failed is *avoided*
 //! for a while: the session uses it only if no other is connected.
 
+use super::queue::QueuedOp;
 use crate::conns::{ConnKey, ConnState};
 use crate::session::handlers::EventualBatchHandler;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
@@ -13,8 +14,10 @@ use std::collections::BTreeMap;
 
 /// Time for which a failure counts against a replica or a node.
 const AVOID_NS: u64 = 10_000_000_000;
-/// The same for a silent node. It thus ranks behind the replicas that refuse soon after, which answer at once.
-const AVOID_SILENT_NS: u64 = AVOID_NS + 1_000_000_000;
+/// The age from which a verdict that all owners are unfit is checked again, because some may have recovered.
+const RECHECK_NS: u64 = 2_000_000_000;
+/// The same as [`AVOID_NS`] for a silent node. It thus ranks behind the unfit ones, which answer at once.
+const AVOID_SILENT_NS: u64 = AVOID_NS + RECHECK_NS;
 
 /// The owners to which an operation may go.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,12 +42,33 @@ pub(super) enum Choice {
     Exhausted,
 }
 
+/// The owners that have refused or lost an operation in its present round, by their positions in the map.
+///
+/// An unfit owner serves what has been declined often enough, so each other owner must get its turn before that.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tried(u16);
+
+impl Tried {
+    fn bit(map: &ClusterMap, shard: ShardId, store: StoreId) -> u16 {
+        let at = map.shard(shard).and_then(|info| info.stores().position(|it| it == store));
+        at.map_or(0, |at| 1u16.rotate_left(at as u32))
+    }
+
+    /// Adds `store`. A repetition starts the next round.
+    pub fn insert(&mut self, map: &ClusterMap, shard: ShardId, store: StoreId) {
+        let bit = Tried::bit(map, shard, store);
+        self.0 = if self.0 & bit == 0 { self.0 | bit } else { bit };
+    }
+}
+
 /// What the session has learned about the owners. All times are the ends of avoidances, in ns.
 #[derive(Debug, Default)]
 pub(super) struct Owners {
     coordinators: BTreeMap<ShardId, StoreId>,
     avoided_replicas: BTreeMap<(ShardId, StoreId), u64>,
     avoided_nodes: BTreeMap<NodeId, u64>,
+    /// The nodes that a probe has found unfit or silent. Other failures may lie with a shard or a request.
+    faulty_nodes: BTreeMap<NodeId, u64>,
 }
 
 impl Owners {
@@ -54,6 +78,7 @@ impl Owners {
         self.coordinators.retain(|&shard, &mut store| is_listed(shard, store));
         self.avoided_replicas.retain(|&(shard, store), _| is_listed(shard, store));
         self.avoided_nodes.retain(|&node, _| map.node(node).is_some());
+        self.faulty_nodes.retain(|&node, _| map.node(node).is_some());
     }
 
     /// Records that a replica has refused or lost a request.
@@ -61,24 +86,29 @@ impl Owners {
         self.avoided_replicas.insert((shard, store), now.boot_ns + AVOID_NS);
     }
 
-    /// Records that a node is unfit or cut off from the other nodes. Its other shards need not find that out again.
+    /// Records that a node seems cut off from the other nodes. Its other shards need not find that out again.
     pub fn avoid_node(&mut self, now: Now, node: NodeId) {
         self.avoided_nodes.insert(node, now.boot_ns + AVOID_NS);
     }
 
-    /// Does not prolong an avoidance. If all owners are unfit, the probes would otherwise rotate for ever.
+    /// Does not prolong a recent avoidance. If all owners are unfit, the probes would otherwise rotate for ever.
     pub fn avoid_unfit_node(&mut self, now: Now, node: NodeId) {
-        if self.avoided_nodes.get(&node).is_none_or(|&until_ns| until_ns <= now.boot_ns) {
-            self.avoid_node(now, node);
+        if self.faulty_nodes.get(&node).is_none_or(|&until_ns| until_ns + RECHECK_NS <= now.boot_ns + AVOID_NS) {
+            self.faulty_nodes.insert(node, now.boot_ns + AVOID_NS);
         }
     }
 
     pub fn avoid_silent_node(&mut self, now: Now, node: NodeId) {
-        self.avoided_nodes.insert(node, now.boot_ns + AVOID_SILENT_NS);
+        self.faulty_nodes.insert(node, now.boot_ns + AVOID_SILENT_NS);
     }
 
     pub fn trust_node(&mut self, node: NodeId) {
         self.avoided_nodes.remove(&node);
+        self.on_fit_node(node);
+    }
+
+    pub fn on_fit_node(&mut self, node: NodeId) {
+        self.faulty_nodes.remove(&node);
     }
 
     pub fn on_success(&mut self, shard: ShardId, store: StoreId) {
@@ -88,11 +118,12 @@ impl Owners {
     /// Returns the end of a replica's avoidance, or 0 if it is not avoided.
     fn avoided_until_ns(&self, now: Now, shard: ShardId, store: StoreId) -> u64 {
         let until_ns = self.avoided_replicas.get(&(shard, store)).max(self.avoided_nodes.get(&store.node));
+        let until_ns = until_ns.max(self.faulty_nodes.get(&store.node));
         until_ns.copied().filter(|&until_ns| until_ns > now.boot_ns).unwrap_or(0)
     }
 
     /// Returns the stores of `route`, the best first. Avoided owners come last, in the order of their failures.
-    fn rank(&self, now: Now, map: &ClusterMap, shard: ShardId, route: &Route) -> Vec<StoreId> {
+    fn rank(&self, now: Now, map: &ClusterMap, shard: ShardId, route: &Route, tried: Tried) -> Vec<StoreId> {
         let is_allowed = |store: StoreId| match route {
             Route::Any => true,
             Route::Node(node) => store.node == *node,
@@ -107,16 +138,17 @@ impl Owners {
             let is_dead = state.is_some_and(NodeState::is_absent);
             let is_other = self.coordinators.get(&shard) != Some(&store);
             let is_moving = (role == ReplicaRole::Joining, role == ReplicaRole::Leaving);
-            (self.avoided_until_ns(now, shard, store), is_other, is_dead, is_moving)
+            let was_tried = tried.0 & Tried::bit(map, shard, store) != 0;
+            let is_faulty = self.faulty_nodes.get(&store.node) > Some(&now.boot_ns);
+            (was_tried, is_faulty, self.avoided_until_ns(now, shard, store), is_other, is_dead, is_moving)
         });
         replicas.iter().map(|replica| replica.store).collect()
     }
 }
 
 impl EventualBatchHandler<'_> {
-    /// Returns the best owner that is connected, and dials the better ones. `is_declined` tells whether an owner has
-    /// passed on the next operation.
-    pub(super) fn choose_owner(&mut self, now: Now, shard: ShardId, route: &Route, is_declined: bool) -> Choice {
+    /// Returns the best owner that is connected, and dials the better ones. `next` is the next operation.
+    pub(super) fn choose_owner(&mut self, now: Now, shard: ShardId, route: &Route, next: &QueuedOp) -> Choice {
         let owners = &self.eventual.owners;
         if let (Route::Any, Some(&store)) = (route, owners.coordinators.get(&shard))
             && owners.avoided_until_ns(now, shard, store) == 0
@@ -124,7 +156,8 @@ impl EventualBatchHandler<'_> {
         {
             return Choice::Send(store, key);
         }
-        let mut ranked = self.map.current.as_ref().map(|map| owners.rank(now, map, shard, route)).unwrap_or_default();
+        let mut ranked =
+            self.map.current.as_ref().map(|map| owners.rank(now, map, shard, route, next.tried)).unwrap_or_default();
         // Even the refusal of such an owner could take most of a call's time.
         ranked.sort_by_key(|&store| self.conns.is_slow(store));
         let mut wake_ns = u64::MAX;
@@ -147,7 +180,7 @@ impl EventualBatchHandler<'_> {
                     return Choice::Send(store, key);
                 }
                 ConnState::Connecting if is_promising && !self.conns.is_failing(store) => return Choice::Wait(wake_ns),
-                ConnState::Connecting => awaits_connect |= is_declined && !self.conns.is_overdue(store),
+                ConnState::Connecting => awaits_connect |= next.declines > 0 && !self.conns.is_overdue(store),
                 ConnState::Down(until_ns) => wake_ns = wake_ns.min(until_ns),
             }
             should_wait |= match route {

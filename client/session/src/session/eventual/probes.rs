@@ -12,7 +12,7 @@ use crate::config::SessionConfig;
 use crate::conns::{Conn, ConnKey, Conns};
 use crate::error::Cause;
 use crate::session::handlers::{EventualBatchHandler, EventualReplyHandler};
-use crate::session::requests::{Request, RequestKind};
+use crate::session::requests::{Request, RequestKind, Requests};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::client::StatusHeader;
@@ -21,7 +21,7 @@ use ringkv_wire::msg::node;
 /// The session probes a connection after it has waited in silence for the attempt timeout divided by this.
 const SILENCE_DIVISOR: u64 = 8;
 
-fn silence_max_ns(config: &SessionConfig) -> u64 {
+pub(super) fn silence_max_ns(config: &SessionConfig) -> u64 {
     config.attempt_timeout_ms.max(1) * 1_000_000 / SILENCE_DIVISOR
 }
 
@@ -43,7 +43,8 @@ impl Eventual {
         match result {
             Ok(header) if header.leader.is_some() => self.owners.avoid_unfit_node(now, probe.store.node),
             Err(Cause::TimedOut) => self.owners.avoid_silent_node(now, probe.store.node),
-            Ok(_) | Err(_) => {}
+            Ok(_) => self.owners.on_fit_node(probe.store.node),
+            Err(_) => {}
         }
         if let Some(conn) = conns.table.get_mut(&probe.conn) {
             conn.has_probe = false;
@@ -63,7 +64,7 @@ impl EventualBatchHandler<'_> {
         for (key, sent_ns) in waiting.map(|(_, request)| (request.conn, request.sent_ns)).collect::<Vec<_>>() {
             let received_ns = self.conns.table.get(&key).map_or(0, |conn| conn.last_received_ns);
             if sent_ns.max(received_ns) + silence_max_ns(self.config) <= now.boot_ns {
-                self.probe(now, key);
+                self.requests.probe(self.config, self.conns, now, key, self.map.epoch());
             }
             self.eventual.schedule_probes(self.config, now);
         }
@@ -83,20 +84,28 @@ impl EventualBatchHandler<'_> {
             let Some(least_ns) = self.conns.table.get(&key).filter(is_idle).map(|conn| conn.timeout_ns) else {
                 continue;
             };
-            self.probe(now, key);
+            self.requests.probe(self.config, self.conns, now, key, self.map.epoch());
             if let Some(&probe) = self.conns.table.get(&key).and_then(|conn| conn.in_flight.last()) {
                 self.requests.extend_timeout(probe, now.boot_ns + timeout_ns.max(least_ns));
             }
         }
     }
+}
 
-    /// Sends a probe, unless the connection has one in flight.
-    pub(super) fn probe(&mut self, now: Now, key: ConnKey) {
-        if self.conns.table.get_mut(&key).is_some_and(|conn| !std::mem::replace(&mut conn.has_probe, true)) {
+impl Requests {
+    /// Sends a probe with the session's map `epoch`, unless the connection has one in flight.
+    pub(in crate::session) fn probe(
+        &mut self,
+        config: &SessionConfig,
+        conns: &mut Conns,
+        now: Now,
+        key: ConnKey,
+        epoch: u64,
+    ) {
+        if conns.table.get_mut(&key).is_some_and(|conn| !std::mem::replace(&mut conn.has_probe, true)) {
             let mut body = Vec::new();
-            node::encode_map_request(self.map.epoch(), &mut body);
-            let request = Request::new(key, now, RequestKind::Probe);
-            self.requests.send(self.config, self.conns, now, request, Kind::Map, &body);
+            node::encode_map_request(epoch, &mut body);
+            self.send(config, conns, now, Request::new(key, now, RequestKind::Probe), Kind::Map, &body);
         }
     }
 }
@@ -104,8 +113,13 @@ impl EventualBatchHandler<'_> {
 impl EventualReplyHandler<'_> {
     /// Withdraws the probe of a connection on which a reply has arrived. The blocking client does no I/O between calls,
     /// so a probe that outlived its call would time out at the start of the next one.
+    ///
+    /// The probe stays while operations are queued, because they may be waiting for its verdict.
     pub(super) fn cancel_probe(&mut self, key: ConnKey) {
-        if self.conns.table.get_mut(&key).is_some_and(|conn| std::mem::take(&mut conn.has_probe)) {
+        let is_unneeded =
+            |conn: &&mut Conn| conn.has_probe && self.eventual.queues.values().all(|it| it.ops.is_empty());
+        if let Some(conn) = self.conns.table.get_mut(&key).filter(is_unneeded) {
+            conn.has_probe = false;
             let is_probe =
                 |&id: &u64| self.requests.table.get(id).is_some_and(|it| matches!(it.kind, RequestKind::Probe));
             let probe = self.conns.table.get(&key).and_then(|conn| conn.in_flight.iter().copied().find(is_probe));

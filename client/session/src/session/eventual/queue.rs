@@ -5,6 +5,7 @@
 //! and increments wait for nothing.
 
 use super::attempts::{FirstAttempt, Subject};
+use super::owners::Tried;
 use crate::call::CallId;
 use crate::call::eventual::{EventualCall, EventualOp};
 use ringkv_wire::eventual::request::Update;
@@ -69,6 +70,9 @@ pub(super) struct QueuedOp {
     pub is_last_write: bool,
     /// The number of times that an owner has passed the operation on. An unfit owner serves it only after several.
     pub declines: u8,
+    pub tried: Tried,
+    /// Whether the present owner has refused the operation as expired.
+    pub has_expired: bool,
     /// It is boxed, so that the gets of many callers fit in the CPU caches.
     pub update: Option<Box<UpdateState>>,
 }
@@ -106,7 +110,17 @@ impl QueuedOp {
             Some(Box::new(UpdateState { bit, subject, first: FirstAttempt::default() }))
         });
         let is_last_write = matches!(request.op, EventualOp::LastWrite);
-        QueuedOp { call, number, settings, bytes, is_last_write, declines: 0, update }
+        QueuedOp {
+            call,
+            number,
+            settings,
+            bytes,
+            is_last_write,
+            declines: 0,
+            tried: Tried::default(),
+            has_expired: false,
+            update,
+        }
     }
 
     /// Returns the key's bit in a [`KeySet`], if the operation must keep its order.

@@ -5,6 +5,7 @@
 
 use super::Eventual;
 use super::owners::Route;
+use super::probes::silence_max_ns;
 use super::queue::{OpKind, QueuedOp};
 use super::requests::{EventualBatch, IDLE_MAX_NS};
 use crate::call::Completion;
@@ -24,7 +25,7 @@ use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::page::ObjectPage;
 use ringkv_wire::eventual::request::{OpResult, Reply};
 use ringkv_wire::frame::{Kind, Message};
-use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::{Outcome, Status};
 
@@ -199,6 +200,7 @@ impl EventualReplyHandler<'_> {
         results: Vec<Decoded>,
     ) {
         let is_partial = results.iter().any(|result| !matches!(result, Err(Status::Busy)));
+        let is_prompt = now.boot_ns < sent_ns + silence_max_ns(self.config);
         let mut has_failed = false;
         for (mut op, result) in std::mem::take(&mut batch.ops).into_iter().zip(results) {
             match (&result, &op.update) {
@@ -218,10 +220,15 @@ impl EventualReplyHandler<'_> {
                     self.calls.record_attempt(op.call, 0, Cause::NotSent, false);
                     self.eventual_routes().route(op, batch.queue.1.clone());
                 }
-                Err(Status::OverLimit) if self.map.request_epoch(reply.header.epoch) => {
-                    has_failed |= self.retry(op, &batch.queue.1, store, Cause::Replied(Status::Busy))
+                // The request was not late, so the connection's clock was imprecise. The reply has corrected that.
+                Err(Status::Expired) if is_prompt && !std::mem::replace(&mut op.has_expired, true) => {
+                    self.calls.record_attempt(op.call, 0, Cause::Replied(Status::Expired), false);
+                    self.eventual_routes().route(op, batch.queue.1.clone());
                 }
-                Err(status) => has_failed |= self.retry(op, &batch.queue.1, store, Cause::Replied(status)),
+                Err(Status::OverLimit) if self.map.request_epoch(reply.header.epoch) => {
+                    has_failed |= self.retry(op, &batch.queue, store, Cause::Replied(Status::Busy))
+                }
+                Err(status) => has_failed |= self.retry(op, &batch.queue, store, Cause::Replied(status)),
             }
         }
         if matches!(reply.header.status, Status::Moved | Status::UnknownKeyspace | Status::BadQuorum) {
@@ -243,7 +250,7 @@ impl EventualReplyHandler<'_> {
         self.eventual.release_batch(batch);
         for mut op in std::mem::take(&mut batch.ops) {
             self.eventual.remember_unanswered(now, batch, &mut op);
-            self.retry(op, &batch.queue.1, store, cause);
+            self.retry(op, &batch.queue, store, cause);
         }
         self.on_owner_failed(now, batch, (sent_ns, store), false);
     }
@@ -272,10 +279,12 @@ impl EventualReplyHandler<'_> {
 
     /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether
     /// the cause lies with the owner, and not with the operation.
-    fn retry(&mut self, mut op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
+    fn retry(&mut self, mut op: QueuedOp, (shard, route): &(ShardId, Route), store: StoreId, cause: Cause) -> bool {
         let refusal = if let Cause::Replied(status) = cause { Some(status) } else { None };
         let kind = op.settings.kind;
+        op.has_expired = false;
         op.declines = op.declines.saturating_add(u8::from(refusal == Some(Status::Starting)));
+        self.map.current.iter().for_each(|map| op.tried.insert(map, *shard, store));
         let decision = refusal.map_or(Failover::NextOwner, failover);
         let maybe_applied = kind.is_write() && refusal.is_none_or(|status| status == Status::Unknown);
         self.calls.record_attempt(op.call, 0, cause, maybe_applied);
@@ -316,17 +325,17 @@ impl EventualReplyHandler<'_> {
                 queue.reply_bytes_per_key = bytes_per_key;
             }
         }
-        let majority = || self.map.current.as_ref()?.eventual_pool(*shard).map(|pool| pool.majority());
+        // An owner that has left the shard may still count toward the quorum, but no coordinator can reach it.
+        let listed = || self.map.current.as_ref()?.shard(*shard).map(|info| info.previous().count());
+        let has_majority = || Some(2 * usize::from(reply.copies)) > listed();
         // A node that reaches a majority again must rank above those that have failed since.
-        if reply.copies > 1 && Some(reply.copies) >= majority() {
+        if reply.copies > 1 && has_majority() {
             owners.trust_node(store.node);
         }
         match route {
             // The client collects the quorum of a scan, so one copy is no sign of a partition.
             _ if batch.settings.kind == OpKind::Scan => {}
-            Route::Any if reply.copies < reply.quorum && Some(reply.copies) < majority() => {
-                owners.avoid_node(now, store.node)
-            }
+            Route::Any if reply.copies < reply.quorum && !has_majority() => owners.avoid_node(now, store.node),
             Route::Any => owners.on_success(*shard, store),
             // A refusal counts against its node only now, because all owners refuse if too many replicas are down.
             Route::Except(tried, Status::NoQuorum) => {

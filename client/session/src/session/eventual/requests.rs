@@ -82,11 +82,8 @@ impl EventualBatchHandler<'_> {
 
     /// Sends batches from one queue. Returns whether there was any.
     fn send_queue(&mut self, now: Now, id: &(ShardId, Route), queue: &mut Queue) -> bool {
-        if !queue.may_send() {
-            return false;
-        }
-        let is_declined = queue.ops.front().is_some_and(|op| op.declines > 0);
-        let (store, key) = match self.choose_owner(now, id.0, &id.1, is_declined) {
+        let Some(next) = queue.ops.front().filter(|_| queue.may_send()) else { return false };
+        let (store, key) = match self.choose_owner(now, id.0, &id.1, next) {
             Choice::Send(store, key) => (store, key),
             Choice::Wait(until_ns) => {
                 self.eventual.wake_at(until_ns);
@@ -135,7 +132,7 @@ impl EventualBatchHandler<'_> {
         });
         self.eventual.wake_at(wake_ns);
         if needs_probe {
-            self.probe(now, key);
+            self.requests.probe(self.config, self.conns, now, key, self.map.epoch());
         }
         ops
     }

@@ -314,8 +314,7 @@ impl RetryHandler<'_> {
         shard.changed_ns = now.boot_ns;
         match decision {
             RetryDecision::Redirect | RetryDecision::RefreshMap => {
-                let tried = meta.from.unwrap_or(shard.target);
-                shard.target = hint.unwrap_or_else(|| shard.next_replica(tried));
+                shard.redirect(meta.from.unwrap_or(shard.target), hint);
                 // Follow a usable hint at once. The limit prevents a busy loop between replicas with stale hints.
                 if hint.is_some() && !hint_down && shard.redirects < REDIRECTS_MAX {
                     shard.redirects += 1;
@@ -366,7 +365,7 @@ impl RetryHandler<'_> {
             shard.stale_reads(lane).avoid(now, store);
         } else if sent_ns >= shard.changed_ns {
             shard.changed_ns = now.boot_ns;
-            shard.target = shard.next_replica(shard.target);
+            shard.on_request_lost(store, sent_ns);
             self.shards[s].ready_ns = self.next_retry_ns(now, s);
         }
     }

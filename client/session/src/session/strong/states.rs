@@ -82,7 +82,7 @@ impl Shards {
             shard.redirects = 0;
         }
         if !replicas.contains(&shard.target) {
-            shard.target = replicas.first().copied().unwrap_or_default();
+            shard.set_target(replicas.first().copied().unwrap_or_default());
         }
         let ranked = rank_replicas(map, info, &self.rack);
         if ranked != shard.ranked_replicas {

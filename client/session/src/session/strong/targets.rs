@@ -29,7 +29,9 @@ impl TargetHandler<'_> {
         for _ in 0..self.shards[s].replicas.len().max(1) {
             match self.pool().ensure_connected(now, target) {
                 ConnState::Open(key) => {
-                    self.shards[s].target = target;
+                    if target != self.shards[s].target {
+                        self.shards[s].set_target(target);
+                    }
                     self.shards[s].retry_ns = 0;
                     return Some(key);
                 }

@@ -73,6 +73,68 @@ fn silent_owner_is_found_by_a_probe_and_not_used_again() {
 }
 
 #[test]
+fn increment_finds_the_owner_that_has_recovered_after_all_were_unfit() {
+    let (mut w, [a, b, c]) = world();
+    w.unfit.extend([a, b, c]);
+    w.advance_ms(4_000);
+    w.start(increment("k"));
+    w.serve_at(c);
+    w.unfit.remove(&b);
+    w.advance_ms(4_000);
+    w.start(increment("k"));
+    w.serve_at(b);
+}
+
+#[test]
+fn unfit_owner_ranks_behind_those_that_have_refused_other_calls() {
+    let (mut w, [a, b, c]) = world();
+    w.unfit.insert(a);
+    w.advance_ms(4_000);
+    w.start(increment("k"));
+    w.serve_at(b);
+    for store in [b, c] {
+        w.advance_ms(10);
+        let call = w.start(EventualCall { via: Some(store.node), ..get("k") });
+        w.refuse_at(store, Status::Busy);
+        w.session.cancel(call);
+    }
+    w.advance_ms(10);
+    w.start(increment("k"));
+    w.serve_at(b);
+}
+
+#[test]
+fn declined_call_visits_each_owner_before_it_returns_to_one() {
+    let (mut w, [a, b, c]) = world();
+    w.unfit.extend([a, b]);
+    w.advance_ms(4_000);
+    w.start(increment("k"));
+    for store in [c, a, b, c] {
+        w.refuse_at(store, Status::Starting);
+        w.advance_ms(10);
+    }
+    w.serve_at(a);
+}
+
+#[test]
+fn refusal_does_not_withdraw_the_probe_for_which_an_increment_waits() {
+    let (mut w, [a, b, _]) = world();
+    w.unfit.insert(a);
+    w.advance_ms(4_000);
+    w.start(EventualCall { via: Some(a.node), ..get("k") });
+    let refused = w.request_at(a);
+    w.auto_map_replies = false;
+    w.start(increment("k"));
+    let probe = w.request_at(a);
+    w.auto_map_replies = true;
+    w.reject(&refused, Status::NoQuorum, None);
+    w.reply_map(&probe);
+    w.auto_map_replies = false;
+    w.poll();
+    assert_eq!(w.next_request().store, b);
+}
+
+#[test]
 fn probe_does_not_outlive_its_call() {
     let (mut w, [a, ..]) = world();
     w.start(get("k"));
@@ -129,6 +191,19 @@ fn node_that_is_cut_off_loses_all_its_shards_at_once() {
         w.serve(&request, (if is_cut_off { 1 } else { 2 }, 2));
     }
     assert_eq!(failures, 1);
+}
+
+#[test]
+fn coordinator_that_reaches_most_of_the_remaining_owners_is_kept() {
+    let (mut w, [a, ..]) = world();
+    w.map.pools[1].eventual = Some(EventualPool { created_epoch: 1, owners: 4 });
+    w.map.pools[1].replicas = 4;
+    w.publish_map();
+    for _ in 0..2 {
+        w.start(put("k", "v"));
+        let request = w.request_at(a);
+        w.serve(&request, (2, 3));
+    }
 }
 
 #[test]

@@ -3,9 +3,20 @@
 use super::*;
 
 #[test]
+fn update_that_expires_at_once_returns_to_its_owner_once() {
+    for (delay_ms, refusals) in [(0, 2), (300, 1)] {
+        let (mut w, [a, b, _]) = world();
+        w.start(put("k", "v"));
+        w.advance_ms(delay_ms);
+        (0..refusals).for_each(|_| w.refuse_at(a, Status::Expired));
+        w.serve_at(b);
+    }
+}
+
+#[test]
 fn definite_refusal_sends_any_operation_to_the_next_owner() {
     use Status::*;
-    for status in [Starting, Moved, Busy, DiskFull, StoreFailed, UnknownKeyspace, Expired] {
+    for status in [Starting, Moved, Busy, DiskFull, StoreFailed, UnknownKeyspace] {
         for call in [get("k"), put("k", "v"), increment("k")] {
             let (mut w, [a, b, _]) = world();
             let first = w.start(call.clone());
