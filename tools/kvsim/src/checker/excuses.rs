@@ -26,7 +26,8 @@
 //!   majority, only the keys of the probes are promised in its pool, because its transactions may lock any other key. A
 //!   call of a paused client may miss its deadline (`checker/promise.rs`).
 //! - A shard's term may rise by 1 for each preferred leader, and freely during a move. A move may wait for a silent
-//!   target until that is replaced. If all disks are slow, it may last while snapshots advance (`sim/progress.rs`).
+//!   target or a faulty eventual source until that is replaced. If all disks are slow, it may last while snapshots
+//!   advance (`sim/progress.rs`).
 //! - Gap: in the progress phase, no verification has to finish, and no repair has to start. The admin command avoids
 //!   faulty nodes, because the real admin client does not run (`sim/progress.rs`, `sim/progress/probes.rs`).
 //! - The status need not name the ends of a single faulty link, because nothing may need that link (`sim/progress.rs`).
@@ -50,7 +51,7 @@
 //! - Reads at the level `Any` and stale pins may be of any age and ignore locks. A merged scan may miss a key that was
 //!   absent for a moment. They promise no more (`checker/calls/replies.rs`, `checker/calls/snapshots.rs`,
 //!   `checker/calls/scans.rs`).
-//! - A page may be empty after a split, and short in a run with large values, because both end it early
+//! - A page may be empty after a split, and short if it has 4 MiB, because both end it early
 //!   (`checker/calls/scans.rs`, `workload/scan.rs`).
 //! - [`Excuse::CorruptDirectory`]: a directory with a corrupt WAL or manifest may lose flushes, and counts as durable
 //!   in each majority, because its contents are unknown. With corrupt map files, a store may use an older map until it
@@ -77,8 +78,8 @@
 //!   own time (`checker/raft/digests.rs`, `checker/eventual.rs`).
 //! - Resource bounds are sampled once per second, with slack for the work in flight. A WAL is bounded only when idle,
 //!   because it grows for lagging followers (`checker/bounds.rs`, `world/cluster.rs`).
-//! - A node with a small disk is not sound above its low watermark, or while its discarded tree would not fit below
-//!   that (`sim/disk_space/mixed.rs`).
+//! - A node with a small disk is not sound above its low watermark, or while the snapshot that it needs would not
+//!   fit below that (`sim/disk_space/mixed.rs`).
 //! - With `placement`, a shard must accept writes only if a greedy search, which respects the racks, fits the live
 //!   data into 75% of the space below the low watermarks. Tables also hold dead data. If other replicas would have to
 //!   make room, the status must name the lack of space instead (`sim/disk_space/placement.rs`).

@@ -314,9 +314,11 @@ impl Phase {
         // A store that is only silent gets the time of a restart.
         let may_give_up = self.cluster.plan.replace_after_ms * MS < MOVE_NS / 2;
         let has_target = has_sound_targets || (has_other_target && may_give_up);
-        // An eventual shard has no log, so its move needs the leaving replica itself.
-        let mut leaving = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leaving);
-        let has_source = map.eventual_pool(shard.id).is_none() || leaving.all(|it| promise.is_sound(it.store.node));
+        // An eventual shard has no log, so its move needs the leaving replica itself. Without one, any owner may hold
+        // the last copy of a write.
+        let has_leaver = shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Leaving);
+        let mut sources = shard.previous().filter(|replica| !has_leaver || replica.role == ReplicaRole::Leaving);
+        let has_source = map.eventual_pool(shard.id).is_none() || sources.all(|it| promise.is_sound(it.store.node));
         let is_possible =
             has_controller && promise.has_majority(map, shard) && has_target && (has_source || may_give_up);
         let awaits_slow_disks = self.faults.are_all_disks_slow() && self.awaits_salvage(shard);

@@ -142,8 +142,9 @@ impl Scan<'_> {
     fn check_rows(&mut self, page: &Page) -> Result<(), String> {
         let rows = page.rows.len() as u64;
         let rows_max = self.spec.limit.min(self.spec.page_size as u64);
-        // Only large values can end a page early.
-        let may_be_short = page.resume_token().is_none() || self.job.workload.large_values;
+        // A page also ends at 4 MiB.
+        let bytes: usize = page.rows.iter().map(|row| size_of_val(row) + row.key.len() + row.value.len()).sum();
+        let may_be_short = page.resume_token().is_none() || bytes >= 4 << 20;
         if rows == 0 || rows > rows_max || (rows < rows_max && !may_be_short) {
             return Err(format!("got a page of {rows} rows instead of {rows_max}"));
         }

@@ -227,12 +227,12 @@ impl Scene {
     }
 }
 
-/// Returns whether the nodes that were just `lost` have taken the majority of the meta group, which a drain had begun
-/// to shrink before. Only an offline recovery can then help.
+/// Returns whether the nodes that were just `lost` have taken the majority of the meta group, which a drain or a dead
+/// node had begun to shrink before. Only an offline recovery can then help.
 async fn has_lost_meta_group(cluster: &Cluster, lost: &[NodeId]) -> bool {
     let map = cluster.map();
     let Some(meta) = map.shard(ShardId::META) else { return false };
-    let staying_nodes = map.nodes.iter().filter(|node| node.state != NodeState::Draining).count();
+    let staying_nodes = map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
     let has_lost_two = meta.stores().filter(|store| lost.contains(&store.node)).count() == 2;
     let is_at_risk = staying_nodes < 5 && meta.wanted().count() < 5 && has_lost_two;
     if !is_at_risk {

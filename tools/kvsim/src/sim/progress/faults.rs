@@ -9,7 +9,7 @@ use crate::world::executor::TaskGroup;
 use crate::world::rng::SimRng;
 use ringkv_shard::handle::{ShardView, StoreView};
 use ringkv_wire::ids::{NodeId, ShardId};
-use ringkv_wire::ring::topology::{ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -33,8 +33,8 @@ fn is_intact(cluster: &Cluster, n: usize) -> bool {
     is_member && node.is_up() && !node.is_corrupt() && !cluster.is_exiting(n) && has_space(cluster, n)
 }
 
-/// Returns the nodes with work whose disk operations grow with its size: a voter fetches a snapshot, the WAL takes a
-/// value that is larger than a segment, or tiny memtables are full, so that every few writes wait for a flush.
+/// Returns the nodes with work whose disk operations grow with its size: a store opens, a voter fetches a snapshot, the
+/// WAL takes a value that is larger than a segment, or tiny memtables are full, so that writes wait for flushes.
 fn copying_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     let map = cluster.map();
     let views = cluster.views();
@@ -51,7 +51,8 @@ fn copying_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     let is_flushing =
         |view: &StoreView| plan.has(Feature::TinyLimits) && view.memtable_bytes > plan.limits.memtable_bytes_max();
     let busy = views.iter().filter(|view| is_rebuilding(view) || is_logging(view) || is_flushing(view));
-    busy.map(|view| view.id.node).collect()
+    let is_opening = |node: &&NodeInfo| node.store_ids().any(|store| views.iter().all(|view| view.id != store));
+    busy.map(|view| view.id.node).chain(map.nodes.iter().filter(is_opening).map(|node| node.id)).collect()
 }
 
 impl Faults {
