@@ -14,6 +14,8 @@ const IDLE_GROWTH_DIVISOR: u64 = 32;
 /// The WAL stops being idle once it grows by this fraction of a segment within [`IDLE_MS`]. The gap between the two
 /// limits keeps a steady load from creating and removing a segment again and again.
 const ACTIVE_GROWTH_DIVISOR: u64 = 8;
+/// The disk probes and the flush records of a store without load take less than this within [`IDLE_MS`].
+const OWN_WRITE_BYTES: u64 = 32 << 10;
 /// A compaction that an operator requested keeps no entries for a follower that has been silent this long, ns.
 const SILENT_NS: u64 = 5_000_000_000;
 
@@ -30,7 +32,7 @@ impl WalActivity {
     fn observe(&mut self, now_ns: u64, written_bytes: u64, segment_bytes: u64) {
         let (start_ns, start_bytes) = *self.window.get_or_insert((now_ns, written_bytes));
         let limit_bytes = segment_bytes / if self.is_idle { ACTIVE_GROWTH_DIVISOR } else { IDLE_GROWTH_DIVISOR };
-        let is_active = written_bytes - start_bytes >= limit_bytes;
+        let is_active = written_bytes - start_bytes >= limit_bytes + OWN_WRITE_BYTES;
         if is_active || now_ns.saturating_sub(start_ns) >= IDLE_MS * 1_000_000 {
             *self = WalActivity { window: Some((now_ns, written_bytes)), is_idle: !is_active };
         }
@@ -109,5 +111,12 @@ mod tests {
         assert!(is_idle_after(21, 4 << 10));
         assert!(is_idle_after(60, 100 << 10), "a load between the limits changes nothing");
         assert!(!is_idle_after(1, 4 << 20));
+    }
+
+    #[test]
+    fn disk_probes_keep_no_wal_with_small_segments_active() {
+        let mut activity = WalActivity::default();
+        (0..9).for_each(|probe| activity.observe(probe * 5_000_000_000, probe * 4_096, 128 << 10));
+        assert!(activity.is_idle);
     }
 }

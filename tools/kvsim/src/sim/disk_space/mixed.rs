@@ -93,9 +93,12 @@ pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
         _ => 0,
     };
     let own = views.iter().filter(|view| Some(view.id.node) == node.id());
-    let awaited_bytes = own.map(awaited_bytes_of).max().unwrap_or(0);
+    let awaited_bytes = own.clone().map(awaited_bytes_of).max().unwrap_or(0);
+    // The reserve covers the budget of the memtables, which one batch of large commands can exceed many times.
+    let budget_bytes = cluster.plan.limits.memtable_bytes_max();
+    let unflushed_bytes: usize = own.map(|view| view.memtable_bytes.saturating_sub(budget_bytes)).sum();
     let reserve_bytes = cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
     // A compaction can fill and free the disk between two calls.
     let was_full = node.disk().take_least_free_bytes() < reserve_bytes;
-    !was_full && used_bytes(node) + awaited_bytes + 2 * reserve_bytes <= disk_bytes
+    !was_full && used_bytes(node) + awaited_bytes + unflushed_bytes as u64 + 2 * reserve_bytes <= disk_bytes
 }
