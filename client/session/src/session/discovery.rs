@@ -27,7 +27,7 @@ use ringkv_wire::ids::{KeyspaceId, NodeId, Now, StoreId};
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of seeds contacted in parallel.
@@ -288,9 +288,26 @@ impl RefreshHandler<'_> {
         self.map.retry_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000;
     }
 
+    /// Dials the next seed or node. If most nodes fail, their addresses may have changed, which only a seed can tell.
+    fn seek_newer_map(&mut self, now: Now) {
+        let failing = self.conns.stores.keys().filter(|&&store| self.conns.is_failing(store));
+        let failing_nodes = BTreeSet::from_iter(failing.map(|store| store.node)).len();
+        let tried_nodes = BTreeSet::from_iter(self.conns.stores.keys().map(|store| store.node)).len();
+        if 2 * failing_nodes > tried_nodes && self.conns.seeds().count() < COMPARED_SEEDS {
+            let config = self.config;
+            config.seeds.iter().take(COMPARED_SEEDS).for_each(|seed| self.dial_any_store(now, seed.clone()));
+        }
+        self.dial_seed(now);
+    }
+
     /// Starts a connection to any store of the next seed or node.
     fn dial_seed(&mut self, now: Now) {
-        let Some(address) = self.map.next_address(&self.config.seeds) else { return };
+        if let Some(address) = self.map.next_address(&self.config.seeds) {
+            self.dial_any_store(now, address);
+        }
+    }
+
+    fn dial_any_store(&mut self, now: Now, address: Address) {
         let cluster = self.map.current.as_ref().map_or(self.config.cluster, |map| map.cluster);
         let any = StoreId { node: NodeId(0), store: ANY_STORE };
         let hello = Hello { cluster, ..Hello::client(self.config.client, any) };
@@ -354,7 +371,7 @@ impl MapHandler<'_> {
             .for_each(|key| self.map.keep_or_close_seed(self.conns, key));
         if !is_new && now.boot_ns >= self.map.next_probe_ns {
             self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
-            self.refresh().dial_seed(now);
+            self.refresh().seek_newer_map(now);
         }
         Ok(())
     }

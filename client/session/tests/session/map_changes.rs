@@ -246,6 +246,22 @@ fn session_leaves_a_store_that_is_cut_off_from_the_cluster() {
 }
 
 #[test]
+fn session_that_has_lost_most_nodes_dials_all_seeds_at_once() {
+    let seeds = Vec::from_iter((1..=6).map(|n| address(&format!("seed{n}:7000"))));
+    let mut w = World::new(|config| config.seeds = seeds.clone());
+    w.aliases.extend(seeds.iter().map(|seed| (seed.clone(), address("db1:7000"))));
+    w.auto_map_replies = true;
+    w.poll();
+    w.advance_ms(5_000);
+    w.down.extend(w.map.nodes[1..].iter().flat_map(NodeInfo::store_ids));
+    w.dialed.clear();
+    (0..40).for_each(|n| _ = w.get(&format!("k{n}")));
+    w.poll();
+    w.advance_ms(500);
+    assert!(seeds.iter().all(|seed| w.dialed.contains(seed)), "{:?}", w.dialed);
+}
+
+#[test]
 fn dead_nodes_are_dialed_about_once_per_second() {
     let mut w = World::ready_with(|config| config.call_timeout_ms = 60_000);
     w.down.extend(w.map.nodes.iter().flat_map(NodeInfo::store_ids));
