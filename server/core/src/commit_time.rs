@@ -24,6 +24,11 @@ impl CommitTime {
     pub fn from_ns(ns: u64) -> CommitTime {
         CommitTime(ns.min(COMMIT_NS_MAX))
     }
+
+    /// Returns the number of commits that fit into `period_ns`.
+    pub fn count_within(self, period_ns: u64) -> u64 {
+        period_ns / self.0.max(1)
+    }
 }
 
 /// A time limit that grows with the [`CommitTime`].

@@ -242,7 +242,7 @@ impl<R> Coordinator<R> {
         let cluster = AttemptId::short_cluster_id(map.cluster);
         let number = self.next_number(now_ns);
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
-        let mut attempt = Attempt::new(id, map.epoch, plan, meets_turn);
+        let mut attempt = Attempt::new(id, map.epoch, plan, meets_turn, self.commit_time);
         attempt.start(now_ns, out);
         // A large request gets more time, because its bytes must reach all replicas of its shards.
         let timed_from_ns = now_ns + 4 * sent_bytes as u64 * BYTE_NS;

@@ -5,6 +5,7 @@
 //! as one has granted its locks, so the `Prepare` records of all shards still commit side by side.
 
 use super::plan::Plan;
+use crate::commit_time::CommitTime;
 use crate::transaction::{Output, RESEND_NS};
 use ringkv_wire::command::Abort;
 use ringkv_wire::ids::ShardId;
@@ -18,7 +19,10 @@ use std::collections::BTreeMap;
 
 /// Above this number of shards, only those that have had a conflict are locked one by one. Otherwise the first locks
 /// would be held for too many round trips.
-const ORDERED_SHARDS_MAX: usize = 32;
+const ORDERED_SHARDS_MAX: u64 = 32;
+/// On a slow cluster, that number falls as far as this, so that the round trips fit into [`ORDERED_NS_MAX`].
+const ORDERED_SHARDS_MIN: u64 = 8;
+const ORDERED_NS_MAX: u64 = 400_000_000;
 /// The time that a byte may take on the way to a participant and to its followers, as at 20 Mbit/s.
 pub(super) const BYTE_NS: u64 = 400;
 
@@ -76,14 +80,18 @@ pub(super) struct Attempt {
     plan: Plan,
     progress: Vec<Progress>,
     has_conflict: bool,
+    /// Whether all shards are locked one by one after a conflict.
+    is_small: bool,
 }
 
 impl Attempt {
     /// With `expects_conflict`, there is no parallel attempt, which would log its other parts in vain.
-    pub fn new(id: AttemptId, epoch: u64, plan: Plan, expects_conflict: bool) -> Attempt {
-        let waits = expects_conflict && plan.shares.len() <= ORDERED_SHARDS_MAX;
+    pub fn new(id: AttemptId, epoch: u64, plan: Plan, expects_conflict: bool, commit_time: CommitTime) -> Attempt {
+        let ordered_max = commit_time.count_within(ORDERED_NS_MAX).clamp(ORDERED_SHARDS_MIN, ORDERED_SHARDS_MAX);
+        let is_small = plan.shares.len() as u64 <= ordered_max;
+        let waits = expects_conflict && is_small;
         let progress = plan.shares.iter().map(|_| Progress { waits, ..Progress::default() }).collect();
-        Attempt { id, epoch, plan, progress, has_conflict: false }
+        Attempt { id, epoch, plan, progress, has_conflict: false, is_small }
     }
 
     pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> {
@@ -161,7 +169,6 @@ impl Attempt {
     /// Handles a message of the participant `from`.
     pub fn on_reply<R>(&mut self, now_ns: u64, from: ShardId, body: Body, out: &mut Output<R>) -> Option<End> {
         let at = self.shards().position(|shard| shard == from)?;
-        let is_small = self.progress.len() <= ORDERED_SHARDS_MAX;
         let progress = &mut self.progress[at];
         // A redirect does not show that the shard has a leader, so the silence goes on.
         if let Body::Redirect { .. } = body {
@@ -181,7 +188,7 @@ impl Attempt {
                 }
                 progress.result = Some(result);
             }
-            (Asked::Prepare, Body::Vote(Vote::Conflict)) if is_small => {
+            (Asked::Prepare, Body::Vote(Vote::Conflict)) if self.is_small => {
                 self.progress.iter_mut().for_each(|it| it.waits = true);
                 return Some(End::Restart);
             }

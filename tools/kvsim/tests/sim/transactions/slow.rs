@@ -2,13 +2,14 @@
 
 use super::{HOME, OTHER, Script, commit, increments, two_groups};
 use crate::harness::{MS, Setup};
+use futures_util::future::join_all;
 use kvsim::faults::lasting::LastingFault;
 use kvsim::workload::snapshot::SnapshotReader;
 use kvsim::world::cluster::KEYSPACE;
 use kvsim::world::net::EventSink;
 use kvsim::world::rng::{SimRng, Stream};
-use ringkv_session::Command;
 use ringkv_session::snapshot::PinLevel;
+use ringkv_session::{Command, KeyRange, RangeCondition, RowDigest, Transaction};
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::transaction::turn::{Reservation, TurnStep};
@@ -46,6 +47,23 @@ fn snapshots_beside_transactions(faults: &[LastingFault], timeout_ms: u64) {
             harness.run(async move { reader.timeout_ms(timeout_ms).take(PinLevel::Snapshot, async |_| ()).await });
         assert!(taken.is_ok(), "{faults:?}, round {round}: {taken:?}");
     }
+}
+
+#[test]
+fn conflict_of_a_transaction_with_a_range_costs_no_round_trip_for_each_of_its_distant_shards() {
+    let harness = Setup { shards: 32, limits: StoreLimits::default(), ..Setup::default() }.start();
+    let exec = &harness.cluster.exec;
+    for n in 0..3 {
+        let fault = LastingFault::SlowNetwork(25).inject(harness.cluster.clone(), n, exec.now_ns() + 60_000 * MS);
+        exec.spawn(exec.new_group(), fault);
+    }
+    harness.sleep(5_000);
+    let range = RangeCondition { keyspace: KEYSPACE, range: KeyRange::new("x", "y"), rows: RowDigest::default() };
+    let guarded = Transaction { ranges: vec![range], ..increments(["a", "b", "c", "d"]) };
+    let client = harness.caller.client.clone();
+    let results = harness.run(async move { join_all((0..8).map(|_| commit(&client, guarded.clone(), 5_000))).await });
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert!(harness.counter("transaction_conflicts") > 0);
 }
 
 #[test]
