@@ -60,6 +60,21 @@ const REQUEST_TICK_NS: u64 = 20_000_000;
 /// one.
 const QUORUM_WAIT_COMMITS: u64 = 6;
 
+/// The time for which a coordinator waits for other nodes.
+#[derive(Clone, Copy, Debug)]
+struct QuorumWait {
+    start_ns: u64,
+    timeout: Timeout,
+    commit_time: CommitTime,
+}
+
+impl QuorumWait {
+    /// Returns its end, boot ns. A wait that began on a slow cluster ends sooner once the `commit_time` has fallen.
+    fn end_ns(self, commit_time: CommitTime) -> u64 {
+        self.start_ns + self.timeout.ns(commit_time.min(self.commit_time))
+    }
+}
+
 /// A client's request with the keys that it needs.
 #[derive(Debug)]
 pub struct ClientRequest<T> {
@@ -67,8 +82,7 @@ pub struct ClientRequest<T> {
     pub token: T,
     request: Request,
     keys: Vec<ObjectKey>,
-    /// The time after which the coordinator no longer waits for other nodes, boot ns.
-    deadline_ns: u64,
+    wait: QuorumWait,
     /// From the earliest time at which the request may have been sent to its expiry, boot ns.
     validity_ns: Option<Range<u64>>,
 }
@@ -87,10 +101,16 @@ impl<T> ClientRequest<T> {
             Operations::Scan(_) => Vec::new(),
         };
         let min_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);
-        let wait = Timeout { min_ms, commits: QUORUM_WAIT_COMMITS };
+        let timeout = Timeout { min_ms, commits: QUORUM_WAIT_COMMITS };
         let boot_ns = |ms: u64| opened_ns.saturating_add(ms.saturating_mul(1_000_000));
         let validity_ns = request.attempts.as_ref().map(|it| boot_ns(it.sent_ms)..boot_ns(it.expiry_ms));
-        ClientRequest { token, request, keys, validity_ns, deadline_ns: now.boot_ns + wait.ns(commit_time) }
+        ClientRequest {
+            token,
+            request,
+            keys,
+            validity_ns,
+            wait: QuorumWait { start_ns: now.boot_ns, timeout, commit_time },
+        }
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) struct PendingRead<T> {
     /// The log entry that holds the newest of the local objects.
     index: u64,
     quorum: u8,
-    deadline_ns: u64,
+    wait: super::QuorumWait,
     role: ReplicaRole,
     targets: Vec<Target>,
     /// For each key whose replicas differ: the object of each owner that does not have the local one.
@@ -96,7 +96,7 @@ impl<T> Replica<T> {
     pub(super) fn start_read(
         &mut self,
         cx: &mut Step<'_, T>,
-        ClientRequest { token, request, keys, deadline_ns, .. }: ClientRequest<T>,
+        ClientRequest { token, request, keys, wait, .. }: ClientRequest<T>,
         locals: Vec<Local>,
         (resolve, quorum): (Resolve, u8),
     ) {
@@ -134,7 +134,7 @@ impl<T> Replica<T> {
             seen,
             index,
             quorum,
-            deadline_ns,
+            wait,
             role,
             targets,
             differences,
@@ -155,7 +155,7 @@ impl<T> Replica<T> {
         if copies >= read.quorum {
             return self.finish_read(cx, read, copies);
         }
-        if cx.now.boot_ns >= read.deadline_ns {
+        if cx.now.boot_ns >= read.wait.end_ns(cx.commit_time) {
             return cx.out.actions.push(Action::Reply(read.token, Err(Status::NoQuorum)));
         }
         let hashed = |(key, result): (&ObjectKey, &OpResult)| {

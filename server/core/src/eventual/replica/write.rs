@@ -41,7 +41,7 @@ pub(super) struct PendingWrite<T> {
     index: u64,
     quorum: u8,
     is_strict: bool,
-    deadline_ns: u64,
+    wait: super::QuorumWait,
     /// The time at which the objects became durable here, boot ns.
     durable_ns: Option<u64>,
     role: ReplicaRole,
@@ -75,7 +75,7 @@ impl<T> Replica<T> {
     pub(super) fn start_write(
         &mut self,
         cx: &mut Step<'_, T>,
-        ClientRequest { token, request, keys, deadline_ns, validity_ns }: ClientRequest<T>,
+        ClientRequest { token, request, keys, wait, validity_ns }: ClientRequest<T>,
         locals: Vec<Local>,
         (resolve, quorum): (Resolve, u8),
     ) {
@@ -129,7 +129,7 @@ impl<T> Replica<T> {
             index: self.journal.last_index(),
             quorum,
             is_strict: request.is_strict,
-            deadline_ns,
+            wait,
             durable_ns: None,
             role,
             targets,
@@ -243,7 +243,9 @@ impl<T> Replica<T> {
             write.targets.iter().filter(|target| target.role != ReplicaRole::Joining && cx.is_live(target.member.store))
         };
         let wait = || if live().count() + 1 >= write.quorum.into() { LIVE_OWNER_WAIT } else { HINT_AFTER };
-        if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + wait().ns(cx.commit_time)) {
+        if copies < write.quorum
+            && now_ns < write.wait.end_ns(cx.commit_time).max(durable_ns + wait().ns(cx.commit_time))
+        {
             self.writes.insert(id, write);
             return;
         }

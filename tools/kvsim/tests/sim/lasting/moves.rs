@@ -114,6 +114,21 @@ fn eventual_move_ends_although_its_newcomer_has_lost_the_meta_leader() {
     assert_eq!(harness.leader(ShardId::META), leader);
 }
 
+/// A request that waits also delays the deletion of its replica, and so a repair on the same store.
+#[test]
+fn wait_for_a_quorum_ends_sooner_once_the_disks_are_fast_again() {
+    let harness = Setup::eventual().start();
+    let [coordinator, others @ ..] = harness.owners::<3>();
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(3_000), 20_000));
+    harness.sleep(19_900);
+    others.into_iter().for_each(|node| inject(&harness, harness.machine(node), LastingFault::Paused, FAULT_MS));
+    let key = harness.key("k0").via(coordinator).timeout_ms(60_000);
+    harness.spawn(async move { key.get().await });
+    let is_idle = || harness.view(harness.machine(coordinator)).is_some_and(|it| it.queues.in_flight_requests == 0);
+    assert!(!harness.poll(2_000, is_idle), "the slow disks must lengthen the wait");
+    assert!(harness.poll(8_000, is_idle));
+}
+
 /// Starts to shrink an eventual pool from 4 owners to 3. Returns the staying owners, and then the leaver.
 fn shrink_from_four() -> (Harness, [NodeId; 4]) {
     let harness = Setup { nodes: 4, owners: 4, ..Setup::eventual() }.start();
