@@ -23,7 +23,8 @@ use ringkv_wire::msg::admin::Command;
 fn idle_store_reports_a_poisoned_wal_immediately() {
     let limits = StoreLimits { segment_bytes: 1 << 20, ..StoreLimits::default() };
     let harness = Setup { nodes: 1, limits, ..Setup::static_map() }.start();
-    harness.fill(40_000);
+    // Each of these writes is large enough to restart the wait for an idle WAL.
+    harness.fill(70_000);
     harness.sleep(2_000);
     // This write shifts the probes of the disk, of which the fourth would coincide with the WAL's becoming idle.
     assert!(harness.put("k0", 10));
