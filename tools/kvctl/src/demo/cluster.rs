@@ -118,6 +118,9 @@ fn is_healthy(survey: &Survey) -> bool {
     survey.health.verdict() == Verdict::Healthy && survey.map.nodes.iter().all(|node| answers(node, &survey.replies))
 }
 
+/// The time for which a failure waits for a signal that may explain it.
+const SIGNAL_DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// Runs `work` until `stop`, after which the result is `None`. Fails with a node's log if that node exits by itself.
 pub async fn supervise<T>(
     processes: &Mutex<Processes>,
@@ -125,14 +128,17 @@ pub async fn supervise<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
     let check = || ready(lock(processes).cluster.check_running());
-    tokio::select! {
-        // Ctrl-C may also stop the nodes, which must not be reported as their failure.
+    let mut stop = std::pin::pin!(stop);
+    let result = tokio::select! {
         biased;
-        () = stop => Ok(None),
+        () = &mut stop => return Ok(None),
         Err(exit) = repeat(Duration::MAX, check, Result::is_err) => Err(exit),
         // The exit of a node explains a failure better than the request that has noticed it.
         result = work => check().await.and(result).map(Some),
-    }
+    };
+    // Ctrl-C also stops the nodes, and a node can exit before the runtime has delivered this process's signal.
+    let is_interrupted = result.is_err() && tokio::time::timeout(SIGNAL_DELAY_MAX, stop).await.is_ok();
+    if is_interrupted { Ok(None) } else { result }
 }
 
 /// Returns the path of `kvnode`, which must be in the same directory as this executable.
