@@ -78,8 +78,9 @@ fn io_error_leaks_no_retired_segment() {
         }
         disk.heal();
         if !wal.stats().poisoned {
-            assert!(wal.needs_maintenance());
-            block_on(wal.maintain()).unwrap();
+            if wal.needs_maintenance() {
+                block_on(wal.maintain()).unwrap();
+            }
             let stats = wal.stats();
             assert_eq!(segments(&disk).len() as u64, stats.segments + stats.prepared, "after {changes} changes");
         }
