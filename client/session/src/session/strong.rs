@@ -188,13 +188,17 @@ impl ShardState {
         RequestHeader { shard: self.id, generation: self.generation, epoch, deadline_ms, attempt }
     }
 
-    /// Returns the replica after `store` in round-robin order. During a move, a node may have two replicas. They share
-    /// its faults and name the same leader, so another node comes first.
+    /// Returns the replica to try after `store`.
     ///
     /// After a wrong hint, the order goes on from the hint's sender. An outdated replica could otherwise send the
     /// session past the leader in every round.
     pub fn next_replica(&self, store: StoreId) -> StoreId {
-        let last = self.hinted_by.filter(|_| store == self.target).unwrap_or(store);
+        self.replica_after(self.hinted_by.filter(|_| store == self.target).unwrap_or(store), store)
+    }
+
+    /// Returns the replica after `last` in round-robin order, other than `store`. During a move, a node may have two
+    /// replicas. They share its faults and name the same leader, so another node comes first.
+    pub fn replica_after(&self, last: StoreId, store: StoreId) -> StoreId {
         let at = self.replicas.iter().position(|&r| r == last).map_or(0, |at| at + 1);
         let mut following = self.replicas[at..].iter().chain(&self.replicas[..at]).copied().filter(|&it| it != store);
         following.clone().find(|it| it.node != store.node).or(following.next()).unwrap_or(store)

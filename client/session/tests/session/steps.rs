@@ -182,6 +182,18 @@ fn outdated_hint_does_not_keep_the_session_from_the_leader() {
 }
 
 #[test]
+fn hint_of_a_dead_leader_does_not_confine_the_search_to_dead_replicas() {
+    let mut w = World::ready();
+    let [live, dead, former] = w.replicas("key")[..] else { panic!("the shard has 3 replicas") };
+    w.disconnect_where(|store| store != live);
+    w.down.extend([dead, former]);
+    w.get("key");
+    let first = w.poll_request();
+    w.reject(&first, Status::NotLeader, Some(former));
+    assert_eq!(w.request_after_ms(500).store, live);
+}
+
+#[test]
 fn repeated_long_poll_leaves_a_silent_replica_after_the_attempt_timeout() {
     let mut w = World::ready();
     let shard = w.shard("key").id;

@@ -26,7 +26,7 @@ impl TargetHandler<'_> {
         let mut earliest_ns = u64::MAX;
         let mut connecting = false;
         let mut target = self.shards[s].target;
-        for _ in 0..self.shards[s].replicas.len().max(1) {
+        for step in 0..=self.shards[s].replicas.len() {
             match self.pool().ensure_connected(now, target) {
                 ConnState::Open(key) => {
                     if target != self.shards[s].target {
@@ -41,7 +41,9 @@ impl TargetHandler<'_> {
                 ConnState::Connecting => connecting = true,
                 ConnState::Down(until_ns) => earliest_ns = earliest_ns.min(until_ns),
             }
-            target = self.shards[s].next_replica(target);
+            // Only the first step may go back to the sender of a hint, or the search could circle among dead replicas.
+            let shard = &self.shards[s];
+            target = if step == 0 { shard.next_replica(target) } else { shard.replica_after(target, target) };
         }
         let shard = &mut self.shards[s];
         // No replica is connected. Wake up when the first reconnect backoff ends, but keep the shard ready if a connect
