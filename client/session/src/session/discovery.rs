@@ -4,7 +4,7 @@
 //! so a needless request is cheap. Each reason for a refresh has its own rate limit.
 //!
 //! The session dials the seeds and the nodes of its map if no connection is open. It also dials one of them if a
-//! refresh brings nothing new, because the stores to which it is connected may be cut off from the cluster.
+//! refresh fails or brings nothing new, because its stores may be cut off from the cluster.
 //!
 //! The order of replies never decides between two clusters, or two copies of one. The first map must agree with all
 //! seeds that answer, and a later one with all stores that still answer.
@@ -278,6 +278,10 @@ impl RefreshHandler<'_> {
             }
             let request = Request::new(conn, now, RequestKind::Map);
             self.requests.send(self.config, self.conns, now, request, Kind::Map, &body);
+            // A path with a wrong MTU delivers the small replies of this store, but never its map.
+            if !is_first && self.map.failures > 0 {
+                self.seek_newer_map(now);
+            }
             return;
         }
         let in_flight = self.conns.seeds().count();
@@ -290,6 +294,10 @@ impl RefreshHandler<'_> {
 
     /// Dials the next seed or node. If most nodes fail, their addresses may have changed, which only a seed can tell.
     fn seek_newer_map(&mut self, now: Now) {
+        if now.boot_ns < self.map.next_probe_ns {
+            return;
+        }
+        self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
         let failing = self.conns.stores.keys().filter(|&&store| self.conns.is_failing(store));
         let failing_nodes = BTreeSet::from_iter(failing.map(|store| store.node)).len();
         let tried_nodes = BTreeSet::from_iter(self.conns.stores.keys().map(|store| store.node)).len();
@@ -369,8 +377,7 @@ impl MapHandler<'_> {
             .collect::<Vec<_>>()
             .into_iter()
             .for_each(|key| self.map.keep_or_close_seed(self.conns, key));
-        if !is_new && now.boot_ns >= self.map.next_probe_ns {
-            self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
+        if !is_new {
             self.refresh().seek_newer_map(now);
         }
         Ok(())

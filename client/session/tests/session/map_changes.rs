@@ -262,6 +262,24 @@ fn session_that_has_lost_most_nodes_dials_all_seeds_at_once() {
 }
 
 #[test]
+fn session_dials_a_seed_if_its_only_store_answers_everything_but_map_requests() {
+    let mut w = World::behind_named_seed();
+    w.poll();
+    w.auto_map_replies = false;
+    w.down.extend(w.map.nodes[1..].iter().flat_map(NodeInfo::store_ids));
+    w.dialed.clear();
+    (0..40).for_each(|n| _ = w.get(&format!("k{n}")));
+    for _ in 0..30 {
+        w.poll();
+        for request in Vec::from_iter(w.requests.drain(..)).iter().filter(|it| it.kind == Kind::Read) {
+            w.reject(request, Status::NotLeader, None);
+        }
+        w.advance_ms(100);
+    }
+    assert!(w.dialed.contains(&address("seed:7000")), "{:?}", w.dialed);
+}
+
+#[test]
 fn dead_nodes_are_dialed_about_once_per_second() {
     let mut w = World::ready_with(|config| config.call_timeout_ms = 60_000);
     w.down.extend(w.map.nodes.iter().flat_map(NodeInfo::store_ids));
