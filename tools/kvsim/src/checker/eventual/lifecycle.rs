@@ -81,7 +81,9 @@ impl Eventual {
         let durable = log.durable;
         let logged = log.state(index).clone();
         let essence = |state: &ReplicaState| (state.actor, state.phase, state.seen.clone(), state.timestamp);
-        if (index < durable && is_corrupt) || (state.has_lost_data && log.fate.is_damaged) {
+        // A manifest that has lost the edit of a compaction lists tables that are deleted.
+        let may_lack_tables = log.fate.is_damaged || is_corrupt;
+        if (index < durable && is_corrupt) || (state.has_lost_data && may_lack_tables) {
             log.fate.is_damaged = true;
         } else if index < durable && !log.is_discharged {
             findings.push(("Durability after restart", format!("was durable up to {durable}, but ends at {index}")));
