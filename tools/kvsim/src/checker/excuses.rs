@@ -53,9 +53,9 @@
 //!   `checker/calls/scans.rs`).
 //! - A page may be empty after a split, and short if it has 4 MiB, because both end it early
 //!   (`checker/calls/scans.rs`, `workload/scan.rs`).
-//! - [`Excuse::CorruptDirectory`]: a directory with a corrupt WAL or manifest may lose flushes, and counts as durable
-//!   in each majority, because its contents are unknown. With corrupt map files, a store may use an older map until it
-//!   opens a replica (`checker/raft/durability.rs`, `checker/raft/persist_before_send.rs`, `checker/maps.rs`).
+//! - [`Excuse::CorruptDirectory`]: a directory with a corrupt WAL or manifest may lose flushes or tables, and counts as
+//!   durable in each majority, because its contents are unknown. With corrupt map files, a store may use an older map
+//!   until it opens a replica (`checker/raft/durability.rs`, `checker/raft/persist_before_send.rs`, `checker/maps.rs`).
 //! - [`Excuse::CorruptTables`]: the eventual replicas and hints of a store with a corrupt table may lose writes, and
 //!   their audit may fail to read. The final calls need only one owner, because a replica may leave at any read
 //!   (`checker/eventual/audit.rs`, `checker/eventual/entries.rs`, `checker/eventual/hints.rs`, `sim/eventual.rs`).

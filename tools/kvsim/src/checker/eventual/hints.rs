@@ -57,8 +57,9 @@ impl Eventual {
         let log = self.hint_log(self.dir_of(store));
         log.id = Some(replica);
         let durable = std::mem::replace(&mut log.durable, index);
+        // A manifest that has lost the edit of a compaction lists tables that are deleted.
+        log.fate.is_damaged |= is_corrupt;
         if index < durable && is_corrupt {
-            log.fate.is_damaged = true;
             return;
         }
         log.objects.values_mut().for_each(|objects| objects.retain(|hinted| hinted.index <= index));
