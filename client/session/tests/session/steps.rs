@@ -194,6 +194,32 @@ fn hint_of_a_dead_leader_does_not_confine_the_search_to_dead_replicas() {
 }
 
 #[test]
+fn search_for_the_leader_asks_a_slow_replica_only_after_the_quick_ones() {
+    let mut w = World::new(|_| {});
+    let [silent, slow, quick] = w.replicas("key")[..] else { panic!("the shard has 3 replicas") };
+    w.slow.insert(slow);
+    let for_map = w.poll_request();
+    // A quick reply would show that the replica is no longer slow.
+    w.advance_ms(150);
+    w.reply_map(&for_map);
+    w.get("key");
+    assert_eq!(w.poll_request().store, silent);
+    let next_read = |w: &mut World, ms| {
+        w.advance_ms(ms);
+        w.take_request(Kind::Read).expect("the read is repeated")
+    };
+    let mut request = next_read(&mut w, 1_100);
+    assert_eq!(request.store, quick);
+    let reaches_slow = (0..3).any(|_| {
+        w.reject(&request, Status::NotLeader, None);
+        w.poll();
+        request = next_read(&mut w, 100);
+        request.store == slow
+    });
+    assert!(reaches_slow, "the slow replica may be the only one that knows the leader");
+}
+
+#[test]
 fn repeated_long_poll_leaves_a_silent_replica_after_the_attempt_timeout() {
     let mut w = World::ready();
     let shard = w.shard("key").id;

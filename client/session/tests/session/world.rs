@@ -69,6 +69,8 @@ pub struct World {
     pub down: BTreeSet<StoreId>,
     /// Stores that never complete a connect.
     pub unresponsive: BTreeSet<StoreId>,
+    /// Stores whose handshake takes 900 ms.
+    pub slow: BTreeSet<StoreId>,
     /// Further addresses of nodes, each with the node's address in the map.
     pub aliases: BTreeMap<Address, Address>,
     /// The address of every connect so far.
@@ -112,6 +114,7 @@ impl World {
             closed: Vec::new(),
             down: BTreeSet::new(),
             unresponsive: BTreeSet::new(),
+            slow: BTreeSet::new(),
             aliases: BTreeMap::new(),
             dialed: Vec::new(),
             auto_map_replies: false,
@@ -191,6 +194,9 @@ impl World {
         if self.down.contains(&store) {
             self.session.closed(self.now, key);
             return;
+        }
+        if self.slow.contains(&store) {
+            self.now.boot_ns += 900_000_000;
         }
         self.open.insert(key, (store, Decoder::new(limits::MESSAGE_BYTES_MAX)));
         let is_ours = [ClusterId::default(), self.map.cluster].contains(&hello.cluster);

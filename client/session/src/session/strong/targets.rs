@@ -9,7 +9,7 @@ use crate::call::queued_key::Lane;
 use crate::conns::{ConnKey, ConnState};
 use crate::session::handlers::TargetHandler;
 use crate::session::pool::is_saturating;
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{Now, StoreId};
 
 impl TargetHandler<'_> {
     /// Returns the primary connection to the replica that serves `lane` of shard `s`, or `None` if the lane must wait.
@@ -25,7 +25,7 @@ impl TargetHandler<'_> {
     fn pick_connection(&mut self, now: Now, s: usize) -> Option<ConnKey> {
         let mut earliest_ns = u64::MAX;
         let mut connecting = false;
-        let mut target = self.shards[s].target;
+        let mut target = self.first_choice(s);
         for step in 0..=self.shards[s].replicas.len() {
             match self.pool().ensure_connected(now, target) {
                 ConnState::Open(key) => {
@@ -54,6 +54,22 @@ impl TargetHandler<'_> {
             false => shard.ready_ns = earliest_ns,
         }
         None
+    }
+
+    /// Returns the shard's target, unless that is a slow replica and a mere guess. Its refusal alone could take most of
+    /// a call's time, and a quick replica names the leader too. After a round of failures, each replica gets its turn.
+    #[inline]
+    fn first_choice(&self, s: usize) -> StoreId {
+        let shard = &self.shards[s];
+        let is_guess = shard.hinted_by.is_none() && shard.served_ns <= shard.changed_ns;
+        if !is_guess || shard.failures as usize >= shard.replicas.len() || !self.conns.is_slow(shard.target) {
+            return shard.target;
+        }
+        // A store that has just timed out may well accept a new connection.
+        let is_quick = |&store: &StoreId| {
+            !self.conns.is_slow(store) && self.conns.open_to(store).any(|(_, conn)| !conn.is_reconnect)
+        };
+        shard.replicas.iter().copied().rfind(is_quick).unwrap_or(shard.target)
     }
 
     /// Chooses the connection for the next read or write request of shard `s`, and grows the pool if it is saturated.
