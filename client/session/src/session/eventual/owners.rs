@@ -104,7 +104,6 @@ impl Owners {
 
     pub fn trust_node(&mut self, node: NodeId) {
         self.avoided_nodes.remove(&node);
-        self.on_fit_node(node);
     }
 
     pub fn on_fit_node(&mut self, node: NodeId) {

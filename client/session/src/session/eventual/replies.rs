@@ -179,7 +179,8 @@ impl EventualReplyHandler<'_> {
         self.eventual.follow_clocks(self.conns, now, &meta, reply);
         self.eventual.release_batch(&batch);
         if let Some(bytes_per_key) = reply_bytes.checked_div(served) {
-            if !matches!(batch.settings.kind, OpKind::Scan | OpKind::Inspect) {
+            if batch.may_be_declined {
+                self.eventual.owners.on_fit_node(store.node);
                 self.conns.table.entry(conn).and_modify(|conn| conn.confirmed_until_ns = now.boot_ns + IDLE_MAX_NS);
             }
             self.on_batch_served(now, &batch, store, reply, bytes_per_key);

@@ -40,6 +40,8 @@ pub(crate) struct EventualBatch {
     pub(super) salt: u64,
     /// The boot time by which the request has expired at the store.
     pub(super) expiry_ns: u64,
+    /// Whether an unfit store would decline the request, so that a result shows its fitness.
+    pub(super) may_be_declined: bool,
 }
 
 impl EventualBatch {
@@ -202,8 +204,10 @@ impl EventualBatchHandler<'_> {
         let request = request::Request { header, keyspace, quorum, is_strict, operations, attempts };
         request.encode_with(ops.iter().map(borrow), &mut body);
         queue.on_sent(&ops);
-        let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms, salt, expiry_ns });
-        let request = Request::new(key, now, RequestKind::Eventual(batch));
+        let may_be_declined = declines == 0 && !matches!(settings.kind, OpKind::Scan | OpKind::Inspect);
+        let batch =
+            EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms, salt, expiry_ns, may_be_declined };
+        let request = Request::new(key, now, RequestKind::Eventual(Box::new(batch)));
         self.requests.send(self.config, self.conns, now, request, Kind::Eventual, &body);
         self.requests.scratch = body;
         self.eventual.schedule_probes(self.config, now);

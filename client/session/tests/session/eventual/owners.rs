@@ -135,6 +135,26 @@ fn refusal_does_not_withdraw_the_probe_for_which_an_increment_waits() {
 }
 
 #[test]
+fn unfit_owner_stays_avoided_after_it_has_served_a_call_that_insisted() {
+    let (mut w, [a, b, c]) = world();
+    w.unfit.insert(a);
+    w.advance_ms(4_000);
+    w.start(increment("k"));
+    w.serve_at(b);
+    w.start(EventualCall { via: Some(a.node), ..get("k") });
+    w.refuse_at(a, Status::Starting);
+    w.advance_ms(10);
+    w.serve_at(a);
+    w.start(get("k"));
+    w.refuse_at(b, Status::Busy);
+    w.refuse_at(c, Status::Malformed);
+    w.start(put("k", "v"));
+    w.refuse_at(c, Status::Busy);
+    w.advance_ms(200);
+    assert_eq!(w.next_request().store, b);
+}
+
+#[test]
 fn probe_does_not_outlive_its_call() {
     let (mut w, [a, ..]) = world();
     w.start(get("k"));
