@@ -250,6 +250,10 @@ impl<T> Replica<T> {
             return;
         }
         let PendingWrite { token, results, quorum, timestamp, .. } = write;
+        // The other owners have ceased to count for a removed one. The client repeats the write at one of them.
+        if copies < quorum && !self.is_listed() {
+            return cx.out.actions.push(Action::Reply(token, Err(Status::Unknown)));
+        }
         let status = if copies < quorum { Status::Underreplicated } else { Status::Ok };
         let written = || results.iter().filter(|result| matches!(result, OpResult::Written(_))).count() as u64;
         cx.out.counters.writes_underreplicated += if copies < quorum { written() } else { 0 };

@@ -225,6 +225,35 @@ fn owner_completes_no_quorum_for_a_coordinator_that_was_removed() {
 }
 
 #[test]
+fn coordinator_that_is_removed_during_a_write_leaves_it_to_the_other_owners() {
+    for (is_removed, expected) in [(false, Ok(Status::Underreplicated)), (true, Err(Status::Unknown))] {
+        let mut map = map();
+        let now = Now { boot_ns: 0, wall_ms: 1 };
+        let out = &mut Effects::default();
+        let mut cx = context(now, 0, &map, out);
+        let mut replica = first_owner(&mut cx);
+        let operations = Operations::Update(vec![("a".into(), Update::Assign(None))]);
+        let any = Generator(ChaCha8Rng::seed_from_u64(0)).request(&map);
+        let request =
+            ClientRequest::new((), Request { quorum: Some(2), operations, ..any }, now, 0, Default::default());
+        replica.step(&mut cx, Input::Client(request), vec![Local::Absent]);
+        replica.journal_mut().seal(cx.out);
+        replica.on_durable(&mut cx, replica.journal().last_index());
+        if is_removed {
+            map.shards[0].replicas.remove(0);
+        }
+        let mut cx = context(Now { boot_ns: 60_000_000_000, ..now }, 0, &map, out);
+        replica.follow_map(&mut cx);
+        replica.tick(&mut cx);
+        let status = out.actions.iter().find_map(|action| {
+            let Action::Reply((), answer) = action else { return None };
+            Some(answer.as_ref().map(|answer| answer.status).map_err(|status| *status))
+        });
+        assert_eq!(status, Some(expected));
+    }
+}
+
+#[test]
 fn refused_updates_of_a_large_object_count_toward_the_work_of_a_request() {
     let map = &map();
     let now = Now { boot_ns: 0, wall_ms: 1 };
