@@ -4,7 +4,7 @@ use crate::meta::commands::{alter, create, pause};
 use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
-use ringkv_wire::ring::topology::{DEFAULT_POOL, NodeProfile, NodeState};
+use ringkv_wire::ring::topology::{DEFAULT_POOL, NodeProfile, NodeState, ReplicaRole};
 
 #[test]
 fn node_is_evacuated_only_if_it_is_silent_and_gossip_calls_it_down() {
@@ -79,6 +79,24 @@ fn move_to_a_node_that_dies_is_cancelled() {
         model.assert_at_rest();
         assert_eq!(model.replicas_on(4), 0);
     }
+}
+
+#[test]
+fn drain_of_a_destination_cancels_no_repair() {
+    let mut model = Model::new(5, 1, 16);
+    model.holds_moves = true;
+    model.kill(5);
+    model.run(REPLACE_AFTER_S + 10);
+    let mut replicas = model.map.shards[1..].iter().flat_map(|shard| &shard.replicas);
+    let joining = replicas.find(|replica| replica.role == ReplicaRole::Joining).expect("a repair runs");
+    let destination = joining.store.node;
+    model.apply(Command::Drain(destination));
+    model.run(2);
+    assert!(model.map.shards[1..].iter().all(|shard| shard.wanted().count() == 3));
+    model.holds_moves = false;
+    model.run(60);
+    model.assert_at_rest();
+    assert_eq!(model.replicas_on(destination.0), 0);
 }
 
 #[test]
