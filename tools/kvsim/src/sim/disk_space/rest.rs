@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The time after the last change of the data within which the moves must end.
 const MOVES_BOUND_NS: u64 = 180_000 * MS;
 const POLL_NS: u64 = 250 * MS;
-/// How often a shard may enter or leave one node. A replica that has left for lack of space may return once.
-const CHANGES_MAX: u32 = 2;
+/// How often a shard may enter or leave one node. A replica that has left for lack of space may return once, and the
+/// node that has taken it meanwhile may have given that shard to a new node before.
+const CHANGES_MAX: u32 = 3;
 /// A disk is filled if less than this share of its reserve is free. Transfers and compactions must leave a quarter.
 const FILLED_DIVISOR: u64 = 8;
 
