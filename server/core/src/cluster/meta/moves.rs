@@ -196,9 +196,8 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         // returns to the source, which is often draining or full itself.
         let is_unwanted = |joining: &ReplicaInfo| {
             let has_no_leaver = shard.previous().all(|it| it.role != ReplicaRole::Leaving || !is_usable(it));
-            // A repair that advances goes on. The group may rely on its new voter already, and none would return.
-            let is_stalled = health.stuck.contains(&joining.store) || health.unfit.contains(&joining.store.node);
-            let is_drained = state_of(map, joining) == Some(NodeState::Draining) && (!has_no_leaver || is_stalled);
+            // A drain ends no repair, because the group may rely on its new voter already, and no other would return.
+            let is_drained = state_of(map, joining) == Some(NodeState::Draining) && !has_no_leaver;
             let is_closed = is_drained || health.needs_other_destination(map, shard, joining);
             // If the first destination has failed, the move cannot turn back again, and only delays the repair.
             let blocks_repair = has_no_leaver && health.has_better_destination(map, shard, joining);
