@@ -119,6 +119,8 @@ struct NodeRecord {
     up_since_ns: u64,
     /// The time until which the node is taken to run at the address in the map.
     listed_until_ns: u64,
+    /// The last time at which a move began to wait for the node.
+    awaited_ns: u64,
     /// The number of its stores in the map.
     stores: u16,
     /// The highest epoch that the node has reported.
@@ -197,6 +199,7 @@ impl Reports {
         for shard in map.shards.iter().filter(|shard| shard.revision == map.epoch) {
             for replica in shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining) {
                 self.stores.entry(replica.store).and_modify(|store| store.advanced_ns = now.boot_ns);
+                self.nodes.entry(replica.store.node).and_modify(|node| node.awaited_ns = now.boot_ns);
             }
         }
         for node in &map.nodes {
@@ -482,7 +485,8 @@ impl Reports {
                 health.down.insert(info.id);
                 let is_overdue = elapsed(node.heard_ns) > replace_after_ns;
                 health.dead.extend((is_overdue && is_down(info.id)).then_some(info.id));
-                health.stuck.extend(info.store_ids().filter(|_| is_overdue));
+                let is_stuck = is_overdue && elapsed(node.awaited_ns) > self.timeout_ns;
+                health.stuck.extend(info.store_ids().filter(|_| is_stuck));
                 health.abandoned.extend((info.state == NodeState::Draining && is_down(info.id)).then_some(info.id));
                 continue;
             }

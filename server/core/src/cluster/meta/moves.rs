@@ -176,7 +176,10 @@ fn balance_preferred_leaders(shards: &mut [ShardInfo]) {
 }
 
 /// Reverses each Raft move that can never finish: its joining replica leaves, and its leaving one joins again unless it
-/// has failed. The group may have switched its voters already, so a failed replica must not be wanted again.
+/// has failed. The group may have switched its voters already, and would then wait for a failed replica.
+///
+/// A dead node may return with its data, so its voter stays if that makes the majority no larger. If the move back does
+/// not end at once, the group has dropped that voter, and the move is reversed again.
 pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut Vec<String>) {
     for at in 0..map.shards.len() {
         let shard = &map.shards[at];
@@ -192,6 +195,11 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         let is_usable =
             |it: &ReplicaInfo| (!has_failed(map, health, it) || only_lacks_space(it)) && !health.is_damaged(shard, it);
         let is_full = |it: &ReplicaInfo| shard.id != ShardId::META && health.full.contains(&it.store.node);
+        let may_return = |it: &ReplicaInfo| {
+            let is_intact = !map.is_lost(it) && !health.is_damaged(shard, it);
+            let keeps_majority = shard.id != ShardId::META && shard.previous().count() % 2 == 1;
+            state_of(map, it) == Some(NodeState::Dead) && is_intact && keeps_majority
+        };
         // Draining the destination is the operator's way to end a move that is stuck. A move that was reversed once
         // returns to the source, which is often draining or full itself.
         let is_unwanted = |joining: &ReplicaInfo| {
@@ -201,7 +209,9 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
             let is_closed = is_drained || health.needs_other_destination(map, shard, joining);
             // If the first destination has failed, the move cannot turn back again, and only delays the repair.
             let blocks_repair = has_no_leaver && health.has_better_destination(map, shard, joining);
-            !is_usable(joining) || (joining.id.0 == shard.revision && is_closed) || blocks_repair
+            let is_first = joining.id.0 == shard.revision;
+            let may_be_voter = !is_first && may_return(joining) && !health.stuck.contains(&joining.store);
+            !(is_usable(joining) || may_be_voter) || (is_first && is_closed) || blocks_repair
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);
         // The meta group does not wait for silent voters, because its unfinished change would prevent their eviction.
@@ -213,7 +223,9 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         let mut reversed = ShardInfo { revision: map.epoch, ..shard.clone() };
         // A second reversal must not return to a destination that is still full.
         let was_reversed = with_role(shard, ReplicaRole::Joining).is_some_and(|it| it.id.0 != shard.revision);
-        let can_return = |it: &ReplicaInfo| is_usable(it) && !(was_reversed && is_full(it));
+        let is_first = with_role(shard, ReplicaRole::Joining).is_some() && !was_reversed;
+        let can_return =
+            |it: &ReplicaInfo| (is_usable(it) && !(was_reversed && is_full(it))) || (is_first && may_return(it));
         let mut may_join = true;
         for replica in &mut reversed.replicas {
             if replica.role == ReplicaRole::Joining {

@@ -100,6 +100,34 @@ fn drain_of_a_destination_cancels_no_repair() {
 }
 
 #[test]
+fn cancelled_repair_keeps_the_dead_voter_until_another_replaces_it() {
+    let mut model = Model::new(5, 1, 16);
+    model.holds_moves = true;
+    model.kill(5);
+    model.run(REPLACE_AFTER_S + 10);
+    let mut replicas = model.map.shards[1..].iter().flat_map(|shard| &shard.replicas);
+    let joining = *replicas.find(|replica| replica.role == ReplicaRole::Joining).expect("a repair runs");
+    model.full.insert(joining.store.node);
+    let is_cancelled = |model: &Model| {
+        let mut replicas = model.map.shards[1..].iter().flat_map(|shard| &shard.replicas);
+        replicas.any(|replica| replica.member() == joining.member() && replica.role == ReplicaRole::Leaving)
+    };
+    assert!((0..1_000).any(|_| {
+        model.step();
+        is_cancelled(&model)
+    }));
+    model.holds_moves = false;
+    for _ in 0..1_000 {
+        assert!(model.map.shards[1..].iter().all(|shard| shard.wanted().count() == 3));
+        model.step();
+    }
+    model.full.clear();
+    model.run(200);
+    model.assert_at_rest();
+    assert_eq!(model.replicas_on(5), 0);
+}
+
+#[test]
 fn node_that_is_wiped_again_during_its_rebuild_is_replaced_again() {
     let mut model = Model::new(3, 1, 64);
     for (old, incarnation) in [(3, 98), (4, 99)] {
