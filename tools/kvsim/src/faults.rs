@@ -18,7 +18,7 @@ pub mod lasting;
 mod membership;
 mod net;
 mod node;
-mod operator;
+pub(crate) mod operator;
 mod schema;
 mod silent;
 

@@ -108,7 +108,7 @@ impl FaultInjector {
     }
 }
 
-pub(super) fn pause(paused: bool) -> Command {
+pub(crate) fn pause(paused: bool) -> Command {
     Command::Configure(SettingsChange { paused: Some(paused), ..SettingsChange::default() })
 }
 

@@ -16,6 +16,7 @@ mod script;
 pub use script::DiskSpacePlan;
 
 use super::{MS, Simulation};
+use crate::faults::operator::pause;
 use crate::workload::Caller;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::world::admin::AdminClient;
@@ -23,7 +24,7 @@ use crate::world::cluster::{Cluster, KEYSPACE, Node, store_dir};
 use data::{Key, Ledger};
 use placement::Placeable;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
-use ringkv_wire::msg::admin::{Command, SettingsChange};
+use ringkv_wire::ring::topology::ShardState;
 use script::Step;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -71,14 +72,15 @@ impl Simulation {
                 cluster.exec.spawn(self.harness_group, phase.clone().probe(shard, key));
             }
         }
-        // Balancing resumes minutes after a disk was full, and the final audits need a constant map.
-        let pause = Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() });
         let settles = || self.check_settling(cluster.exec.now_ns() + super::recovery::SETTLE_TIMEOUT_NS);
-        self.complete(&phase, async |phase| phase.run_script().await)
-            && settles()
-            && self.complete(&phase, async move |phase| phase.admin.call(pause).await)
-            && settles()
-            && self.complete(&phase, async |phase| phase.read_all().await)
+        let pauses = |paused| self.complete(&phase, async move |phase| phase.admin.call(pause(paused)).await);
+        // Balancing resumes minutes after a disk was full, and the final audits need a constant map.
+        let mut is_sound = self.complete(&phase, async |phase| phase.run_script().await) && settles() && pauses(true);
+        // A pause also holds the moves that began just before it.
+        if is_sound && cluster.map().shards.iter().any(|shard| shard.state == ShardState::Moving) {
+            is_sound = pauses(false) && settles() && pauses(true);
+        }
+        is_sound && settles() && self.complete(&phase, async |phase| phase.read_all().await)
     }
 
     /// Runs `work` to its end, and reports its error.
