@@ -49,6 +49,8 @@ pub(crate) struct Conn {
     pub open: bool,
     /// Whether the previous connection to the store has failed.
     pub is_reconnect: bool,
+    /// Whether the store has answered a request on this connection.
+    pub has_replied: bool,
     /// The time at which the connect began.
     pub dialed_ns: u64,
     /// The least time that a request gets: twice that of the handshake, which takes a round trip or more.
@@ -238,6 +240,7 @@ impl Conns {
             is_seed: store.is_none(),
             open: false,
             is_reconnect: false,
+            has_replied: false,
             dialed_ns: now_ns,
             timeout_ns: 0,
             clock: ConnClock::default(),
@@ -368,9 +371,18 @@ impl Conns {
         self.stores.get(&store).and_then(|reach| reach.primary).is_some_and(|key| key.0 < self.first_timely_key)
     }
 
-    /// Returns whether the handshake with `store` was so slow that its requests get more than the attempt timeout.
+    /// Returns whether the handshake with `store` was so slow that its requests get more than the attempt timeout, or
+    /// whether they would wait behind a reply that trickles.
     pub fn is_slow(&self, store: StoreId) -> bool {
-        self.open_to(store).any(|(_, conn)| conn.timeout_ns > self.attempt_timeout_ns)
+        self.open_to(store).any(|(_, conn)| {
+            let is_trickling = conn.decoder.has_partial_message() && self.has_trickled(store, conn.last_received_ns);
+            is_trickling || conn.timeout_ns > self.attempt_timeout_ns
+        })
+    }
+
+    /// Returns whether a reply of `store` has trickled shortly before `at_ns`.
+    pub fn has_trickled(&self, store: StoreId, at_ns: u64) -> bool {
+        self.stores.get(&store).is_some_and(|reach| at_ns < reach.may_trickle_until_ns)
     }
 
     /// Returns a random open connection that `is_allowed`, chosen by `random`.

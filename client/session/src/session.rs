@@ -476,6 +476,7 @@ impl Session {
         let sent_ns = request.sent_ns;
         let Some(conn) = self.conns.table.get_mut(&key) else { return Ok(()) };
         let from = conn.store;
+        conn.has_replied = true;
         // A far quicker reply shows that the cause of a slow handshake has passed.
         if now.boot_ns.saturating_sub(sent_ns) < conn.timeout_ns / 16 {
             conn.timeout_ns = 0;

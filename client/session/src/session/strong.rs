@@ -105,6 +105,8 @@ pub(crate) struct ShardState {
     pub failures: u32,
     /// Redirects followed without a backoff since the last success.
     pub redirects: u32,
+    /// True if the target has served a request since it became the target.
+    has_target_served: bool,
     /// The replica whose hint has led to the target, until the target has answered.
     pub hinted_by: Option<StoreId>,
     /// Backoff for the whole shard: nothing is sent before this time. 0 means no backoff.
@@ -208,6 +210,7 @@ impl ShardState {
     pub fn redirect(&mut self, tried: StoreId, hint: Option<StoreId>) {
         self.target = hint.unwrap_or_else(|| self.next_replica(tried));
         self.hinted_by = hint.and(self.hinted_by.or(Some(tried)));
+        self.has_target_served = false;
     }
 
     /// Leaves `store`, which has not answered a request from `sent_ns`, unless it has served a later one.
@@ -222,6 +225,7 @@ impl ShardState {
     pub fn set_target(&mut self, store: StoreId) {
         self.target = store;
         self.hinted_by = None;
+        self.has_target_served = false;
     }
 }
 
@@ -353,6 +357,7 @@ impl Shards {
             shard.redirects = 0;
             shard.served_ns = meta.sent_ns;
             shard.set_target(meta.from.unwrap_or(shard.target));
+            shard.has_target_served = true;
         }
     }
 }

@@ -220,6 +220,55 @@ fn search_for_the_leader_asks_a_slow_replica_only_after_the_quick_ones() {
 }
 
 #[test]
+fn refused_long_poll_does_not_turn_the_session_to_a_slow_replica() {
+    let mut w = World::new(|_| {});
+    let [_, slow, quick] = w.replicas("key")[..] else { panic!("the shard has 3 replicas") };
+    w.slow.insert(slow);
+    let for_map = w.poll_request();
+    w.advance_ms(150);
+    w.reply_map(&for_map);
+    let (call, write) = w.send_put();
+    w.complete_write(&write, call);
+    let shard = w.shard("key").id;
+    w.submit(Command::Query(Query { shard, keyspace: KEYSPACE, kind: QueryKind::Watch, payload: Bytes::new() }));
+    let poll = w.poll_request();
+    w.reject(&poll, Status::NotLeader, None);
+    w.advance_ms(100);
+    assert_eq!(w.take_request(Kind::Query).expect("the poll is repeated").store, quick);
+}
+
+#[test]
+fn search_for_the_leader_does_not_wait_behind_a_reply_that_trickles() {
+    let mut w = World::ready();
+    let [large, small] = w.keys_with_same_leader();
+    let next_read = |w: &mut World| {
+        w.poll();
+        w.advance_ms(100);
+        w.take_request(Kind::Read).expect("the read is sent")
+    };
+    let trickle = |w: &mut World, request: &SentRequest| {
+        let mut bytes = Vec::new();
+        frame::encode(Kind::ReadReply, request.id, &vec![0; 1 << 20], &mut bytes);
+        for chunk in bytes.chunks(70_000).take(4) {
+            w.session.received(w.now, request.conn, Bytes::copy_from_slice(chunk));
+            w.advance_ms(900);
+        }
+    };
+    w.get(&large);
+    let first = w.poll_request();
+    trickle(&mut w, &first);
+    let mut second = next_read(&mut w);
+    while second.store != first.store {
+        w.reject(&second, Status::NotLeader, Some(first.store));
+        second = next_read(&mut w);
+    }
+    trickle(&mut w, &second);
+    assert!(w.closed.contains(&first.conn) && !w.closed.contains(&second.conn));
+    w.get(&small);
+    assert_ne!(next_read(&mut w).store, first.store);
+}
+
+#[test]
 fn repeated_long_poll_leaves_a_silent_replica_after_the_attempt_timeout() {
     let mut w = World::ready();
     let shard = w.shard("key").id;

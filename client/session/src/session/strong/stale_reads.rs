@@ -137,7 +137,8 @@ impl TargetHandler<'_> {
     /// Returns the replicas that the queue does not avoid, in the order in which to try them.
     fn next_replicas(&mut self, now: Now, s: usize, lane: Lane) -> Vec<(Preference, StoreId)> {
         let mut replicas = self.shards[s].ranked_replicas.clone();
-        for (preference, _) in replicas.iter_mut().filter(|(_, store)| self.conns.is_slow(*store)) {
+        let is_slow = |store| self.conns.is_slow(store) || self.conns.has_trickled(store, now.boot_ns);
+        for (preference, _) in replicas.iter_mut().filter(|(_, store)| is_slow(*store)) {
             *preference = Preference::LastResort;
         }
         let reads = self.shards[s].stale_reads(lane);

@@ -6,7 +6,7 @@
 //! cannot be overtaken by the next write to the same key, unless its attempt has also timed out.
 
 use crate::call::queued_key::Lane;
-use crate::conns::{ConnKey, ConnState};
+use crate::conns::{Conn, ConnKey, ConnState};
 use crate::session::handlers::TargetHandler;
 use crate::session::pool::is_saturating;
 use ringkv_wire::ids::{Now, StoreId};
@@ -61,14 +61,14 @@ impl TargetHandler<'_> {
     #[inline]
     fn first_choice(&self, s: usize) -> StoreId {
         let shard = &self.shards[s];
-        let is_guess = shard.hinted_by.is_none() && shard.served_ns <= shard.changed_ns;
+        let is_guess = shard.hinted_by.is_none() && !shard.has_target_served;
         if !is_guess || shard.failures as usize >= shard.replicas.len() || !self.conns.is_slow(shard.target) {
             return shard.target;
         }
         // A store that has just timed out may well accept a new connection.
-        let is_quick = |&store: &StoreId| {
-            !self.conns.is_slow(store) && self.conns.open_to(store).any(|(_, conn)| !conn.is_reconnect)
-        };
+        let is_proven = |conn: &Conn| !conn.is_reconnect || conn.has_replied;
+        let is_quick =
+            |&store: &StoreId| !self.conns.is_slow(store) && self.conns.open_to(store).any(|(_, it)| is_proven(it));
         shard.replicas.iter().copied().rfind(is_quick).unwrap_or(shard.target)
     }
 
