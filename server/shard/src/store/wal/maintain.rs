@@ -36,6 +36,8 @@ impl WalState {
 
     /// Ends a round. The next follows after `pause_ns` if there is `more` to do, otherwise after the idle interval.
     fn end_round(&mut self, now: Now, pause_ns: u64, more: bool) {
+        // A large batch may need many more segments, and asks for a round only when it has ended.
+        let more = more || self.unsynced_bytes() > 0;
         self.last_survey = (now.boot_ns, self.storage.position());
         self.maintain_from_ns = now.boot_ns + pause_ns;
         self.next_maintain_ns = now.boot_ns + if more { pause_ns } else { WAL_MAINTENANCE_IDLE_NS };

@@ -6,6 +6,15 @@ use kvsim::load::{Arrivals, Load};
 use ringkv_session::ReadLevel;
 use ringkv_shard::config::StoreLimits;
 
+#[test]
+fn value_that_spans_many_segments_waits_for_no_idle_timer() {
+    let limits = StoreLimits { segment_bytes: 128 << 10, wal_retention_bytes: 0, ..StoreLimits::default() };
+    let harness = Setup { limits, ..Setup::static_map() }.start();
+    // An unflushed large entry makes the WAL prepare large segments, which outlast a round of maintenance.
+    assert!(harness.put("k1", 512 << 10));
+    assert!(harness.put_with_timeout("k0", 8 << 20, 2_000));
+}
+
 /// The load of one caller: its number of calls, and every how many of them is a put. The others are gets.
 type Calls = (usize, usize);
 
