@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Fit` | nothing below holds | |
 //! | `Slow` | its store has long been much slower than its peers | `speed` |
-//! | | it leads, and its majority needs a very slow link | `group` |
+//! | | it leads, and its majority needs a very slow link or disk | `group` |
 //! | `Evicted` | the operator has turned off the leaders of its node | the store |
 //! | `LowSpace` | its store is down to its disk reserve | the store |
 //! | `Unable` | a WAL write or a read takes far longer than the peers' writes | `speed` |

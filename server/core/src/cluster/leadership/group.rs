@@ -248,11 +248,20 @@ impl Group {
         }
         let is_unable = is_impaired || view.is_apply_stalled || !is_linked;
         // The other end of a slow link may have the blame for it, although only this leader's majority needs it.
+        // Likewise, stalled links may leave only a majority with a faulty disk.
+        let is_unfit = |member, state: &StoreState| member != members.me && state.priority != Priority::Fit;
+        let faulty_sync_ns = members.majority_ns(|it, state| if is_unfit(it, state) { state.sync_ns } else { 0 });
+        let has_stalled_voter = members.voters().any(|member| members.is_stalled(member));
+        let majority_ns = round_trip_ns + if has_stalled_voter { faulty_sync_ns } else { 0 };
         let is_nearer = |peer: &Peer| {
             let commit_ns = peer.heartbeat().and_then(|heartbeat| heartbeat.commit_ns);
-            is_very_slow(round_trip_ns, commit_ns.map(|ns| ns.max(peer.round_trip_ns)))
+            let is_fit = peer.state().is_some_and(|state| state.priority == Priority::Fit);
+            is_very_slow(
+                if is_fit { majority_ns } else { round_trip_ns },
+                commit_ns.map(|ns| ns.max(peer.round_trip_ns)),
+            )
         };
-        if !is_very_slow(round_trip_ns, Some(0)) {
+        if !is_very_slow(majority_ns, Some(0)) {
             self.remote_term = None;
         } else if is_leader && members.voters().filter_map(|member| members.peer(member)).any(is_nearer) {
             self.remote_term.get_or_insert(raft.term());

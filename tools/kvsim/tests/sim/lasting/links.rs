@@ -130,6 +130,19 @@ fn leader_whose_majority_needs_a_slow_link_yields_although_the_other_end_has_the
 }
 
 #[test]
+fn leader_whose_majority_needs_a_slow_disk_yields_to_a_voter_with_more_links() {
+    let harness = start_with_5_replicas();
+    inject(&harness, 2, LastingFault::SlowDisk(1_000), FAULT_MS);
+    for peer in [1, 3] {
+        inject(&harness, 0, LastingFault::Cut(Direction::With(peer)), FAULT_MS);
+    }
+    assert!(leaders(&harness, 0) > 0);
+    start_writers(&harness);
+    harness.sleep(5_000);
+    assert_eq!((leaders(&harness, 0), failed_puts(&harness, 10, 800)), (0, 0));
+}
+
+#[test]
 fn leaders_come_to_rest_if_every_majority_needs_a_slow_node() {
     let harness = start_with_5_replicas();
     inject(&harness, 2, LastingFault::SlowNetwork(200), FAULT_MS);
