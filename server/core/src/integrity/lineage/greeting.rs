@@ -15,7 +15,7 @@ use super::{Contact, Lineage, Local, RUNNING_NS, Refusals, SECOND_NS, START_WAIT
 use crate::meta::report_interval_ns;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::greeting::{Greeting, History};
-use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo};
 use std::collections::BTreeSet;
 
 /// Another boot of this store that still runs this long after the start cannot be its predecessor.
@@ -250,6 +250,13 @@ impl Lineage {
         }
         if is_peer_listed {
             return None;
+        }
+
+        // The start awaits no store that had no replica. Its original may not have connected yet.
+        let is_joining = |shard| local.map.replica_on(shard, peer).is_none_or(|it| it.role == ReplicaRole::Joining);
+        let is_newcomer = local.map.address(peer).is_some() && local.map.shards_on(peer).all(is_joining);
+        if is_newcomer && local.now_ns < self.wait_until_ns {
+            return Some(Verdict::Wait);
         }
 
         // The stores of a node move together, so one that runs at another address is a sign of the original.

@@ -127,6 +127,20 @@ fn store_without_replicas_moves_only_after_its_reports_have_ended() {
 }
 
 #[test]
+fn copy_of_a_store_that_gets_its_first_replica_waits_for_the_original() {
+    let mut map = founded();
+    let replicas = map.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
+    replicas.filter(|replica| replica.store == id(1)).for_each(|replica| replica.role = ReplicaRole::Joining);
+    let at = |now_ns| Local { now_ns, map: &map, position: 9, awaits_reset: false };
+    let copy = Lineage::new(id(1), &"other:7400".parse().unwrap(), Record::default()).greeting(at(0), id(0));
+    let mut store = Lineage::new(id(0), &map.nodes[0].address, Record::default());
+    store.start(at(0));
+    assert!(!store.is_starting());
+    assert_eq!(store.on_greeting(at(SECOND_NS), id(1), 0, &copy), Verdict::Wait);
+    assert_eq!(store.on_greeting(at(START_WAIT_NS), id(1), 0, &copy), Verdict::Accept { is_new_boot: false });
+}
+
+#[test]
 fn unknown_store_at_another_address_waits_while_another_store_of_its_node_runs() {
     let mut map = founded();
     map.nodes[1].stores = 2;
