@@ -11,7 +11,8 @@ use crate::{NodeId, Replies, ShardId, StoreId};
 
 pub(super) fn add(map: &ClusterMap, replies: &Replies, health: &mut Health) {
     let statuses = replies.iter().filter_map(|(&store, reply)| Some((store, reply.as_ref().ok()?)));
-    let mut all: Vec<_> = statuses.flat_map(|(store, it)| it.conditions.iter().map(move |it| (store, it))).collect();
+    let mut all: Vec<_> =
+        statuses.clone().flat_map(|(store, it)| it.conditions.iter().map(move |it| (store, it))).collect();
     // Other fields of a report show these without delay, and with their errors.
     all.retain(|(_, it)| {
         !matches!(it.cause, Cause::Failed | Cause::AwaitingReset | Cause::DiskFull | Cause::Corrupt | Cause::Damaged)
@@ -23,19 +24,22 @@ pub(super) fn add(map: &ClusterMap, replies: &Replies, health: &mut Health) {
             stalled.entry(a).or_default().insert(b);
         }
     }
+    // A node that does not answer explains its stalled links by itself.
+    let answering = BTreeSet::from_iter(statuses.map(|(store, _)| store.node));
+    let count_stalled = |end: &StoreId| stalled[&end.node].intersection(&answering).count();
     let mut groups = Vec::from_iter(health.meta.iter_mut().chain(&mut health.shards));
     let hosted = if all.is_empty() { BTreeMap::new() } else { shards_by_store(&groups) };
     for (store, condition @ &Condition { cause, peer, ref shards, age_ms }) in all {
         let subjects: Vec<StoreId> = match (cause, peer) {
             // Both ends report a stalled link. The fault is at the node that has more of them, or no other link.
             (Cause::LinkStalled, Some(peer)) => {
-                let most = stalled[&store.node].len().max(stalled[&peer.node].len());
+                let most = count_stalled(&store).max(count_stalled(&peer));
                 let is_isolated = |end: &StoreId| {
                     let is_unreached = |node| node == end.node || stalled[&end.node].contains(&node);
                     let is_alone = |&id| map.shard(id).is_some_and(|it| it.stores().all(|it| is_unreached(it.node)));
                     hosted.get(end).is_some_and(|shards| shards.iter().all(is_alone))
                 };
-                [store, peer].into_iter().filter(|end| stalled[&end.node].len() == most || is_isolated(end)).collect()
+                [store, peer].into_iter().filter(|end| count_stalled(end) == most || is_isolated(end)).collect()
             }
             (Cause::NoSpace | Cause::CommitStalled | Cause::Mismatch, _) => Vec::new(),
             _ => vec![peer.unwrap_or(store)],
