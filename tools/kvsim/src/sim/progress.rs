@@ -8,6 +8,7 @@
 mod faults;
 mod probes;
 
+use super::disk_space::mixed::was_low_on_space;
 use super::{MS, Simulation};
 use crate::checker::promise::TRANSFER_BYTES;
 use crate::faults::lasting::LastingFault;
@@ -232,16 +233,21 @@ impl Phase {
     }
 
     /// Demands that the elections stop. Each preferred leader of a shard may cost one term, and a move may cost more.
-    /// A leader that finds old damage in its tables leaves until the repair. See also [`Leadership::is_at_rest`].
+    /// A leader that finds old damage in its tables leaves until the repair. The small disk of a faulty node may also
+    /// fill once, which is a new fault that may end. See also [`Leadership::is_at_rest`].
     async fn require_rest(self: Rc<Phase>) {
         let cluster = &self.cluster;
         let mut first_terms = BTreeMap::new();
+        let mut may_fill = true;
         loop {
             let earlier_epoch = cluster.map().epoch;
             let earlier_repairs = cluster.running_counter("corruptions_repaired");
             cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
             let has_repaired = cluster.running_counter("corruptions_repaired") > earlier_repairs;
-            if has_repaired || cluster.exec.now_ns() < cluster.checker.promise().rest_ns() {
+            let is_early = cluster.exec.now_ns() < cluster.checker.promise().rest_ns();
+            let filled = Vec::from_iter(self.faults.machines().into_iter().filter(|&n| was_low_on_space(cluster, n)));
+            let has_filled = !is_early && !filled.is_empty() && std::mem::take(&mut may_fill);
+            if has_repaired || is_early || has_filled {
                 first_terms.clear();
                 continue;
             }

@@ -76,6 +76,12 @@ async fn grow_and_delete(cluster: Rc<Cluster>, caller: Caller) {
     }
 }
 
+/// Returns whether the small disk of machine `n` has had less than its reserve free since the last call.
+pub(in crate::sim) fn was_low_on_space(cluster: &Cluster, n: usize) -> bool {
+    let reserve_bytes = cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
+    n < cluster.plan.disk_bytes.len() && cluster.nodes[n].disk().take_least_free_bytes() < reserve_bytes
+}
+
 /// Returns whether the disk of machine `n` is below the low watermark, at which twice the reserve is free. A node that
 /// awaits a snapshot for lack of space must also have room for those tables, which another store holds.
 pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
@@ -99,6 +105,6 @@ pub(in crate::sim) fn has_space(cluster: &Cluster, n: usize) -> bool {
     let unflushed_bytes: usize = own.map(|view| view.memtable_bytes.saturating_sub(budget_bytes)).sum();
     let reserve_bytes = cluster.plan.limits.disk_reserve_bytes.unwrap_or(0);
     // A compaction can fill and free the disk between two calls.
-    let was_full = node.disk().take_least_free_bytes() < reserve_bytes;
+    let was_full = was_low_on_space(cluster, n);
     !was_full && used_bytes(node) + awaited_bytes + unflushed_bytes as u64 + 2 * reserve_bytes <= disk_bytes
 }
