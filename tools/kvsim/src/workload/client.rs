@@ -139,9 +139,11 @@ impl Client {
         let pauses = self.0.pauses.get();
         let pending = checker.begin_call(&call);
         let put_bytes = if let Command::Put { value, .. } = &call.command { value.len() } else { 0 };
+        let followers =
+            checker.newest_map().pools.iter().map(|pool| usize::from(pool.replicas)).fold(3, usize::max) - 1;
         let completion = self.run(call).await;
         match &completion {
-            Completion::Write(Ok(_)) => checker.promise().count_demand(put_bytes, 2),
+            Completion::Write(Ok(_)) => checker.promise().count_demand(put_bytes, followers),
             Completion::Get(Ok(Some(found))) => checker.promise().count_demand(found.value.len(), 1),
             Completion::Query(Ok(reply)) => checker.promise().count_demand(reply.payload.len(), 1),
             _ => {}
