@@ -92,6 +92,12 @@ impl Raft {
         term >= self.term && index <= self.commit && differs()
     }
 
+    /// Returns whether `entry` of the leader of `term` is too old to follow this replica's last committed entry. After
+    /// a voter has lost durable state, two histories can have the same indexes and terms, and differ only in time.
+    pub fn is_too_old(&self, term: u64, entry: &Entry) -> bool {
+        term >= self.term && entry.index == self.commit + 1 && entry.log_time_ms < self.log.log_time_before(entry.index)
+    }
+
     fn reject(&self, round: u64, (index, term): (u64, u64)) -> PeerBody {
         PeerBody::AppendReply { round, accepted: false, index, term, wall_ms: self.now.wall_ms }
     }

@@ -226,6 +226,20 @@ fn append_with_decreasing_log_time_is_rejected() {
     }
 }
 
+#[test]
+fn entry_that_is_older_than_the_committed_one_shows_another_history() {
+    let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
+    let mut raft = Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0);
+    let at = |index, log_time_ms| entry(index, 1, log_time_ms, EntryKind::Empty, Bytes::new());
+    for commit in [0, 1] {
+        let body = PeerBody::Append { round: 1, prev_index: 0, prev_term: 0, commit, entries: vec![at(1, 10)] };
+        let message = Input::Message { from: member(2), to: ReplicaId::INITIAL, term: 1, body };
+        raft.step(now, 0, message, &mut Effects::default());
+        assert_eq!(raft.is_too_old(1, &at(2, 9)), commit == 1);
+    }
+    assert!(!raft.is_too_old(1, &at(2, 10)) && !raft.is_too_old(0, &at(2, 9)));
+}
+
 /// The candidate's vote and then a voter's vote each take 200 ms to persist, which exceeds the initial election
 /// timeout. The timeout must back off until an election completes.
 #[test]

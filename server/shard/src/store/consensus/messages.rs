@@ -126,7 +126,9 @@ impl ReplicationHandler<'_> {
         }
         if let PeerBody::Append { entries, prev_index, prev_term, .. } = &message.body {
             let mut named = entries.iter().map(|entry| (entry.index, entry.term)).chain([(*prev_index, *prev_term)]);
-            if message.to == replica.id() && named.any(|entry| replica.raft.is_contradicted_by(message.term, entry)) {
+            let has_diverged = named.any(|entry| replica.raft.is_contradicted_by(message.term, entry))
+                || entries.iter().any(|entry| replica.raft.is_too_old(message.term, entry));
+            if message.to == replica.id() && has_diverged {
                 return self.events.push(Event::Diverged(self.shards[slot].key()));
             }
             let bytes = entries.iter().map(Entry::encoded_bytes).sum();
