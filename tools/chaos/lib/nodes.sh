@@ -96,10 +96,14 @@ power_on() {
 
 # disk_fill HOST: fills the host's file system completely. `disk_free` removes the filler files.
 disk_fill() {
-    local i=$1 size count=0
-    for size in 64M 16M 4M 1M 256K 64K 4K; do
-        while fallocate -l "$size" "$dir/h$i/filler-$((count += 1))" 2>/dev/null; do :; done
-    done
+    local count=0
+    # Each file starts again from the largest size, because the node may free megabytes meanwhile.
+    while add_filler "$dir/h$1/filler-$((count += 1))"; do :; done
+}
+add_filler() {
+    local size
+    for size in 64M 16M 4M 1M 256K 64K 4K; do ! fallocate -l "$size" "$1-$size" 2>/dev/null || return 0; done
+    return 1
 }
 disk_free() { rm -f "$dir/h$1"/filler-*; }
 
