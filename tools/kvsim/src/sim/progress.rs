@@ -286,12 +286,15 @@ impl Phase {
         let cluster = &self.cluster;
         let mut since_ns: BTreeMap<Revision, u64> = BTreeMap::new();
         let mut received_bytes = 0;
+        // Small disks have megabytes in tiny tables. Their transfer leaves a narrow link unsaturated, and its node fit.
+        let is_narrow = self.faults.of_minority().iter().any(|(_, it)| matches!(it, LastingFault::NarrowLink(_)));
+        let has_long_copies = self.faults.are_all_disks_slow() || (is_narrow && cluster.plan.has(Feature::SmallDisks));
         loop {
             cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
             // Each table of a snapshot needs several disk operations, so no number of commit times bounds a transfer.
             let earlier_bytes =
                 std::mem::replace(&mut received_bytes, cluster.running_counter("snapshot_bytes_received"));
-            if self.faults.are_all_disks_slow() && received_bytes > earlier_bytes {
+            if has_long_copies && received_bytes > earlier_bytes {
                 since_ns.clear();
             }
             let now_ns = cluster.exec.now_ns();
