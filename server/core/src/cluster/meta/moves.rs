@@ -205,7 +205,9 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         let is_unwanted = |joining: &ReplicaInfo| {
             let has_no_leaver = shard.previous().all(|it| it.role != ReplicaRole::Leaving || !is_usable(it));
             // A drain ends no repair, because the group may rely on its new voter already, and no other would return.
-            let is_drained = state_of(map, joining) == Some(NodeState::Draining) && !has_no_leaver;
+            // With paused moves it does, which is how the operator ends the copy of a corrupt sole replica.
+            let may_end = !has_no_leaver || map.settings.paused;
+            let is_drained = state_of(map, joining) == Some(NodeState::Draining) && may_end;
             let is_closed = is_drained || health.needs_other_destination(map, shard, joining);
             // If the first destination has failed, the move cannot turn back again, and only delays the repair.
             let blocks_repair = has_no_leaver && health.has_better_destination(map, shard, joining);
