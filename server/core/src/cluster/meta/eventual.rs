@@ -4,7 +4,7 @@
 //! Unlisting a replica deletes no write, because its store keeps the replica until the owners have pulled from it.
 
 use super::health::{Health, Reports, finish_move};
-use super::replicas::{has_failed, shards_of, with_role};
+use super::replicas::{has_failed, has_majority, shards_of, with_role};
 use ringkv_wire::eventual::EventualPool;
 use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::{ClusterMap, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
@@ -97,7 +97,8 @@ fn is_finished(reports: &Reports, shard: &ShardInfo) -> bool {
     let has_reported = |replica: &ReplicaInfo| reports.has_settled(replica.store, shard);
     match with_role(shard, ReplicaRole::Joining).or_else(|| with_role(shard, ReplicaRole::Survivor)) {
         Some(successor) => has_reported(successor),
-        None => with_role(shard, ReplicaRole::Leaving).is_none() || shard.wanted().all(has_reported),
+        // A faulty owner may never pull from the leaver. Every later majority includes an owner that has.
+        None => with_role(shard, ReplicaRole::Leaving).is_none() || has_majority(shard.wanted(), has_reported),
     }
 }
 

@@ -129,19 +129,47 @@ fn wait_for_a_quorum_ends_sooner_once_the_disks_are_fast_again() {
     assert!(harness.poll(8_000, is_idle));
 }
 
-/// Starts to shrink an eventual pool from 4 owners to 3. Returns the staying owners, and then the leaver.
-fn shrink_from_four() -> (Harness, [NodeId; 4]) {
-    let harness = Setup { nodes: 4, owners: 4, ..Setup::eventual() }.start();
-    harness.admin(Command::AlterKeyspace { name: NAME.into(), replicas: 3, whole_pool: true });
+/// Starts to shrink an eventual pool of `N` owners by one. Returns the staying owners, and then the leaver.
+fn shrink<const N: usize>(harness: &Harness) -> [NodeId; N] {
+    harness.admin(Command::AlterKeyspace { name: NAME.into(), replicas: N as u8 - 1, whole_pool: true });
     assert!(harness.run_until(MOVE_MS, || harness.shard().state == ShardState::Moving));
     let mut replicas = harness.shard().replicas;
     replicas.sort_by_key(|replica| replica.role == ReplicaRole::Leaving);
-    (harness, std::array::from_fn(|at| replicas[at].store.node))
+    std::array::from_fn(|at| replicas[at].store.node)
+}
+
+fn shrink_from_four() -> (Harness, [NodeId; 4]) {
+    let harness = Setup { nodes: 4, owners: 4, ..Setup::eventual() }.start();
+    let owners = shrink(&harness);
+    (harness, owners)
+}
+
+fn assert_shrinks_despite<const N: usize>(fault: LastingFault) {
+    let harness = Setup { nodes: N, owners: N as u8, ..Setup::eventual() }.start();
+    let key = harness.key("key").strict();
+    harness.add_sibling(&key, "value");
+    let owners = shrink::<N>(&harness);
+    inject(&harness, harness.machine(owners[1]), fault, FAULT_MS);
+    assert_eq!(harness.shard().state, ShardState::Moving);
+    assert!(harness.poll(MOVE_MS, || harness.shard().state == ShardState::Settled), "{fault:?}");
+    assert!(!harness.is_owner(owners[N - 1]));
+    assert_eq!(harness.values(&key), ["value"]);
+}
+
+#[test]
+fn eventual_pool_shrinks_although_a_staying_owner_cannot_pull() {
+    let stalled = |link| LastingFault::Filter(Direction::Both, PacketFilter::Of(link));
+    for fault in [stalled(Link::Append), stalled(Link::Bulk), LastingFault::HungDisk, LastingFault::Down] {
+        assert_shrinks_despite::<4>(fault);
+        assert_shrinks_despite::<5>(fault);
+    }
 }
 
 #[test]
 fn shrinking_eventual_pool_serves_with_a_majority_of_its_staying_owners() {
-    let (harness, [_, _, hung, leaver]) = shrink_from_four();
+    let (harness, [_, second, hung, leaver]) = shrink_from_four();
+    // The pull of a second owner would end the move.
+    inject(&harness, harness.machine(leaver), LastingFault::Cut(Direction::With(harness.machine(second))), FAULT_MS);
     inject(&harness, harness.machine(hung), LastingFault::HungDisk, FAULT_MS);
     harness.wait_until("the leaver has stopped", || harness.phase(leaver) == Some(Phase::Stopped));
     harness.sleep(5_000);
