@@ -265,14 +265,14 @@ impl Lineage {
             return Some(Verdict::Wait);
         }
 
-        let shares_shard = self.shared(local.map, peer).next().is_some();
-        if shares_shard {
+        let has_third_party = !self.third_parties(local.map, peer).is_empty();
+        if has_third_party {
             // The copies of idle stores continue their histories, but a boot that still runs has no successor.
             let knows_copy = greeting.seen.iter().any(|(store, seen)| self.follows_running(local.now_ns, *store, seen));
             return knows_copy.then_some(Verdict::Wait);
         }
 
-        // Stores without a common shard know no history of each other, but a copied cluster has its own addresses.
+        // No third store's history can show a copy, but a copied cluster has its own addresses.
         let each_lists_itself = greeting.is_listed && self.is_listed_in(local.map);
         let each_lists_other_elsewhere = peer_lists_me_elsewhere && local.map.address(peer).is_some();
         if each_lists_itself && each_lists_other_elsewhere {
@@ -285,20 +285,20 @@ impl Lineage {
             return Some(Verdict::Wait);
         }
 
-        // They exchange no heartbeats either, so only the reports tell whether the listed process still runs.
+        // Without a common shard, only the reports tell whether the listed process still runs.
         let other = self.contacts.get(&peer).filter(|contact| contact.history.boot() != greeting.history.boot())?;
         let other_still_reports = local.now_ns < other.heard_ns + SILENT_REPORTS * report_interval_ns(local.map);
         other_still_reports.then_some(Verdict::Wait)
     }
 
-    /// Returns whether the peer's map has recorded a move of the peer that `map` lacks, and no common shard can tell
+    /// Returns whether the peer's map has recorded a move of the peer that `map` lacks, and no third store can tell
     /// whether that map belongs to a copy.
     fn claims_unknown_move(&self, map: &ClusterMap, received: Received<'_>) -> bool {
         let Received { peer, greeting, is_peer_listed, .. } = received;
         let is_listed_elsewhere = !is_peer_listed && map.address(peer).is_some();
         // A peer with an older map may have returned to its earlier address, and needs a link to report that.
         let has_recorded_move = greeting.is_listed && greeting.epoch >= map.epoch;
-        is_listed_elsewhere && has_recorded_move && self.is_listed_in(map) && self.shared(map, peer).next().is_none()
+        is_listed_elsewhere && has_recorded_move && self.is_listed_in(map) && self.third_parties(map, peer).is_empty()
     }
 
     /// Returns whether `history` has a boot after the one of `store` that counts as running.

@@ -157,8 +157,18 @@ fn unknown_store_at_another_address_waits_while_another_store_of_its_node_runs()
 
 #[test]
 fn copy_without_a_common_shard_keeps_no_link_while_the_meta_leader_answers() {
+    assert_copy_keeps_no_link_without(id(1));
+}
+
+#[test]
+fn copy_whose_common_shards_have_no_third_store_keeps_no_link_while_the_meta_leader_answers() {
+    assert_copy_keeps_no_link_without(id(2));
+}
+
+/// Lets a copy of the second store greet the first one, in a cluster in which `empty` has no replica.
+fn assert_copy_keeps_no_link_without(empty: StoreId) {
     let mut map = founded();
-    map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.store != id(1)));
+    map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.store != empty));
     let mut copied_map = ClusterMap { epoch: map.epoch + 1, ..map.clone() };
     copied_map.nodes[1].address = "other:7400".parse().unwrap();
     let local = |map| Local { now_ns: 0, map, position: 9, awaits_reset: false };
