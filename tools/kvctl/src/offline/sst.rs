@@ -15,6 +15,7 @@ use super::Corruption;
 use super::data_dir::{self, LockMode};
 use super::tables::{OpenTable, Record, StoreTables, TableFile, display_key, list_store_tables, standalone_table};
 use crate::output::table;
+use crate::print_or_exit;
 
 /// Read-only SSTable commands. They exit with 4 if a table or a manifest is corrupt.
 #[derive(Debug, Subcommand)]
@@ -115,7 +116,7 @@ impl Tables {
     /// Prints the recorded corruption and returns the exit code.
     fn finish(&self, json: bool) -> ExitCode {
         for corruption in &self.corruptions {
-            if json { crate::print_or_exit(corruption.to_json()) } else { crate::print_or_exit(corruption) }
+            if json { print_or_exit(corruption.to_json()) } else { print_or_exit(corruption) }
         }
         if self.corruptions.is_empty() { ExitCode::SUCCESS } else { Corruption::exit_code() }
     }
@@ -159,17 +160,18 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         let mut stats = table.stats();
         stats["kind"] = json!("table");
         stats["file"] = json!(file.display_path());
-        stats["tree"] = json!(file.listed().map(|listed| listed.shard.to_string()));
-        stats["level"] = json!(file.listed().map(|listed| listed.entry.level));
-        stats["run"] = json!(file.listed().map(|listed| listed.entry.run));
-        stats["newer_runs"] = json!(file.listed().map(|listed| listed.newer_runs));
+        let listed = file.listed();
+        stats["tree"] = json!(listed.map(|listed| listed.shard.to_string()));
+        stats["level"] = json!(listed.map(|listed| listed.entry.level));
+        stats["run"] = json!(listed.map(|listed| listed.entry.run));
+        stats["newer_runs"] = json!(listed.map(|listed| listed.newer_runs));
         let (compression, unreadable) = table.compression_counts().await;
         stats["compression"] = json!(compression);
         for (number, error) in unreadable {
             tables.corruptions.push(block_corruption(file, &table, number, error)?);
         }
         if args.json {
-            crate::print_or_exit(stats);
+            print_or_exit(stats);
             continue;
         }
         let short = Path::new(&file.display_path()).file_name().map(|name| name.to_string_lossy().into_owned());
@@ -180,7 +182,7 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         output.add_row(short.into_iter().chain(cells));
     }
     if !args.json {
-        crate::print_or_exit(output);
+        print_or_exit(output);
     }
     Ok(tables.finish(args.json))
 }
@@ -196,14 +198,14 @@ async fn dump(args: &SstArgs, values: bool, limit: u64) -> anyhow::Result<ExitCo
         let file = tables.files[at].display_path();
         let mut blocks = table.blocks();
         if !args.json {
-            crate::print_or_exit(&file);
+            print_or_exit(&file);
         }
         while let Some((number, records)) = blocks.next().await.filter(|_| remaining > 0) {
             match records {
                 Ok(records) => {
                     let wanted = records.iter().take(usize::try_from(remaining).unwrap_or(usize::MAX));
                     remaining -= wanted.len() as u64;
-                    wanted.for_each(|record| crate::print_or_exit(format_record(record, &file, values, args.json)));
+                    wanted.for_each(|record| print_or_exit(format_record(record, &file, values, args.json)));
                 }
                 Err(error) => tables.corruptions.push(block_corruption(&tables.files[at], &table, number, error)?),
             }
@@ -251,11 +253,9 @@ async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
     let count = tables.files.len();
     let corrupt = tables.corruptions.len();
     if args.json {
-        crate::print_or_exit(
-            json!({ "kind": "verified", "tables": count, "entries": entries, "corruptions": corrupt }),
-        );
+        print_or_exit(json!({ "kind": "verified", "tables": count, "entries": entries, "corruptions": corrupt }));
     } else {
-        crate::print_or_exit(format_args!("{count} tables, {entries} entries, {corrupt} corruptions"));
+        print_or_exit(format_args!("{count} tables, {entries} entries, {corrupt} corruptions"));
     }
     Ok(tables.finish(args.json))
 }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::{Corruption, read_only_disk, unquoted};
 use crate::output::table;
+use crate::print_or_exit;
 use row::Row;
 
 /// Read-only WAL commands. They exit with 4 if the WAL is corrupt.
@@ -62,7 +63,7 @@ async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, j
     let dir = StoreDir::find(args, LockMode::Shared)?;
     let mut remaining = limit;
     if !json {
-        crate::print_or_exit(Row::header());
+        print_or_exit(Row::header());
     }
     let print = |located: LocatedRecord<'_>| {
         if remaining == 0 || !row::matches_filter(located.record, shard, from) {
@@ -70,22 +71,18 @@ async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, j
         }
         remaining -= 1;
         let row = Row::from_record(located);
-        if json { crate::print_or_exit(json!(row)) } else { crate::print_or_exit(row) }
+        if json { print_or_exit(json!(row)) } else { print_or_exit(row) }
     };
     match read(&dir, print).await? {
         Ok(inspected) => {
             if let Some(tail) = tail_json(&inspected) {
-                if json {
-                    crate::print_or_exit(tail)
-                } else {
-                    ringkv_process::errln!("kvctl: {}", describe_tail(&inspected))
-                }
+                if json { print_or_exit(tail) } else { ringkv_process::errln!("kvctl: {}", describe_tail(&inspected)) }
             }
             Ok(ExitCode::SUCCESS)
         }
         Err(corruption) => {
             if json {
-                crate::print_or_exit(corruption.to_json())
+                print_or_exit(corruption.to_json())
             } else {
                 ringkv_process::errln!("kvctl: {corruption}")
             }
@@ -107,9 +104,9 @@ async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
         Err(corruption) => {
             let last_valid = batch.map(|at| (at.number, segment_name(at.segment), at.offset));
             match (json, last_valid) {
-                (true, _) => crate::print_or_exit(corruption.to_json()),
-                (false, None) => crate::print_or_exit(&corruption),
-                (false, Some((number, segment, offset))) => crate::print_or_exit(format_args!(
+                (true, _) => print_or_exit(corruption.to_json()),
+                (false, None) => print_or_exit(&corruption),
+                (false, Some((number, segment, offset))) => print_or_exit(format_args!(
                     "{corruption}\n{records} valid records precede it; the last is in batch {number}, at offset \
                      {offset} of {segment}"
                 )),
@@ -118,13 +115,13 @@ async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
         }
     };
     if json {
-        crate::print_or_exit(summary_json(&dir, &inspected));
-        inspected.recovered.shards.iter().for_each(|shard| crate::print_or_exit(shard_json(shard)));
-        tail_json(&inspected).into_iter().for_each(crate::print_or_exit);
+        print_or_exit(summary_json(&dir, &inspected));
+        inspected.recovered.shards.iter().for_each(|shard| print_or_exit(shard_json(shard)));
+        tail_json(&inspected).into_iter().for_each(print_or_exit);
     } else {
-        crate::print_or_exit(describe_wal(&dir, &inspected));
-        crate::print_or_exit(shards_table(&inspected.recovered.shards));
-        crate::print_or_exit("no corruption found");
+        print_or_exit(describe_wal(&dir, &inspected));
+        print_or_exit(shards_table(&inspected.recovered.shards));
+        print_or_exit("no corruption found");
     }
     Ok(ExitCode::SUCCESS)
 }

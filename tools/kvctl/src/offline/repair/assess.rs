@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::offline::Corruption;
 use crate::offline::sst::{corrupt_blocks, table_corruption};
 use crate::offline::tables::{OpenTable, Record, TableFile};
+use crate::print_best_effort;
 
 /// A tree and the health of its tables. Tables are ordered newest run first, and by key within a run.
 pub struct TreeAssessment {
@@ -230,11 +231,11 @@ impl TreeAssessment {
                     object["tree"] = json!(name);
                     object["version_min"] = json!(versions.map(|v| v.0));
                     object["version_max"] = json!(versions.map(|v| v.1));
-                    crate::print_best_effort(object);
+                    print_best_effort(object);
                 } else {
                     let any = if corruption.key_range.is_some() { "any version" } else { "any key" };
                     let of = versions.map_or_else(|| any.to_owned(), |(min, max)| format!("versions {min} to {max}"));
-                    crate::print_best_effort(format_args!("{corruption}; {of}"));
+                    print_best_effort(format_args!("{corruption}; {of}"));
                 }
             }
         }
@@ -243,18 +244,18 @@ impl TreeAssessment {
         if as_json {
             let mut object = json!({ "kind": "tree", "tree": name, "records_lost": lost, "may_show_older": older });
             object["refused"] = json!(self.refusal);
-            crate::print_best_effort(object);
+            print_best_effort(object);
             return;
         }
-        crate::print_best_effort(format_args!("tree {name}: {}", describe_loss(lost)));
+        print_best_effort(format_args!("tree {name}: {}", describe_loss(lost)));
         match &self.refusal {
-            Some(reason) => crate::print_best_effort(format_args!("  repair refused: {reason}")),
+            Some(reason) => print_best_effort(format_args!("  repair refused: {reason}")),
             None if older => {
-                crate::print_best_effort(
+                print_best_effort(
                     "  after a repair, these keys may be absent, have an older value, or reappear after a delete",
                 );
             }
-            None => crate::print_best_effort("  after a repair, these keys may be absent; no older value can reappear"),
+            None => print_best_effort("  after a repair, these keys may be absent; no older value can reappear"),
         }
     }
 }
