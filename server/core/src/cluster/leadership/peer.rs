@@ -85,6 +85,11 @@ pub(super) struct Peer {
 impl Peer {
     /// Records a heartbeat. `started_ns` is the start of this store.
     pub fn on_heartbeat(&mut self, now_ns: u64, started_ns: u64, mut heartbeat: StoreHeartbeat) {
+        // A replaced connection can still deliver old heartbeats. A reboot also lowers the time, but after a gap.
+        let is_older = self.last.as_ref().is_some_and(|last| heartbeat.sent_ns < last.sent_ns);
+        if is_older && now_ns < self.arrived_ns + u64::from(ECHO_TICKS) * TICK_NS {
+            return;
+        }
         // Clock drift can put an echo a little into the future. Any other one is from before a restart.
         let is_echo_of_this_boot = (started_ns + 1..now_ns + SAMPLE_NS_MAX).contains(&heartbeat.echo_ns);
         if is_echo_of_this_boot {
@@ -221,5 +226,24 @@ impl Peer {
     /// Returns whether any link has stalled, in either direction.
     pub fn is_stalled(&self) -> bool {
         self.is_inbound_stalled() || self.stalled_ticks > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeat_of_a_replaced_connection_is_ignored_but_not_that_of_a_rebooted_peer() {
+        let heartbeat =
+            |sent_ms, echo_ms| StoreHeartbeat { sent_ns: sent_ms * MS, echo_ns: echo_ms * MS, ..Default::default() };
+        let sent_ms = |peer: &Peer| peer.last_heartbeat().map(|last| last.sent_ns / MS);
+        let mut peer = Peer::default();
+        peer.on_heartbeat(10_000 * MS, 0, heartbeat(50_000, 9_999));
+        let round_trip_ns = peer.round_trip_ns;
+        peer.on_heartbeat(10_100 * MS, 0, heartbeat(47_000, 7_000));
+        assert_eq!((sent_ms(&peer), peer.round_trip_ns), (Some(50_000), round_trip_ns));
+        peer.on_heartbeat(11_000 * MS, 0, heartbeat(500, 0));
+        assert_eq!(sent_ms(&peer), Some(500));
     }
 }
