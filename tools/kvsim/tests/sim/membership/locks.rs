@@ -74,3 +74,23 @@ fn dead_waiters_together_delay_the_next_one_for_a_bounded_time() {
     assert_eq!(*holders.borrow(), [0, 11]);
     harness.verify();
 }
+
+#[test]
+fn waiter_does_not_wait_anew_after_a_failover() {
+    let harness = Setup::default().start();
+    contend(&harness, &Holders::default(), 0, 3_600_000, 1);
+    // The new leader lets its first waiter try at once, so others must arrive too.
+    (1..=8).for_each(|number| contend(&harness, &Holders::default(), number, 100, usize::MAX));
+    let recipe = LockRecipe::new("{lock}".into(), 100, 9);
+    let query = |place: &Place| {
+        Command::Query(place.query(&harness.cluster.map(), KEYSPACE, &recipe, u64::MAX).expect("a valid lock"))
+    };
+    let mut place = Place::default();
+    let first = query(&place);
+    let client = harness.caller.client.clone();
+    let Completion::Query(Ok(reply)) = harness.run(async move { client.call(first, CALL_MS, None).await }) else {
+        panic!("the query failed")
+    };
+    assert_eq!(place.on_reply(reply.header.shard, reply.payload), Ok(Some(false)));
+    super::watch::assert_outlasts_a_failover(&harness, query(&place));
+}

@@ -296,3 +296,36 @@ fn idle_poll_ends_although_the_clock_of_its_store_is_slower() {
     });
     assert_eq!(lost, 0);
 }
+
+/// Kills the leader near the end of the wait of `query`, whose timeout has no room for a second whole wait.
+pub fn assert_outlasts_a_failover(harness: &Harness, query: ringkv_session::Command) {
+    let client = harness.caller.client.clone();
+    let cluster = harness.cluster.clone();
+    let leader = harness.leader(SHARD);
+    let retries = client.stats().retries;
+    let kill = async move {
+        cluster.exec.sleep(1_800_000_000).await;
+        cluster.kill(leader, false);
+    };
+    harness.spawn(kill);
+    let result = harness.run(async move { client.call(query, 3_700, None).await });
+    assert!(matches!(result, Completion::Query(Ok(_))), "{result:?}");
+    assert!(harness.caller.client.stats().retries > retries, "the failover must have interrupted the wait");
+}
+
+#[test]
+fn idle_poll_does_not_wait_anew_after_a_failover() {
+    let harness = Setup::default().start();
+    set_retention(&harness, Some(60_000));
+    let cursor = start(&harness);
+    let watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).and_then(|it| it.after(&cursor));
+    let mut watcher = watcher.expect("a valid cursor");
+    // The first poll of a watcher does not wait.
+    let client = harness.caller.client.clone();
+    let (_, call) = harness.run(async move {
+        poll_all(&client, &mut watcher).await;
+        while watcher.next_batch(client.host().now()).is_some() {}
+        watcher.next_poll().expect("an idle watcher has a poll")
+    });
+    assert_outlasts_a_failover(&harness, call.command);
+}

@@ -26,6 +26,7 @@ use ringkv_wire::msg::client::{
     put_found_without_value, put_read_result,
 };
 use ringkv_wire::msg::query::Query;
+use ringkv_wire::msg::watch::POLL_WAIT_MS;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::{self, ttl_left};
 use std::cell::{Cell, RefCell};
@@ -66,6 +67,8 @@ pub(crate) struct PendingRead {
     pub(crate) waited_from_ms: u64,
     /// Whether the client requests the keys that need the disk again, instead of waiting for them.
     pub(crate) is_cached_only: bool,
+    /// The longest time for which a long poll is held, ms.
+    pub(crate) wait_ms_max: u16,
 }
 
 #[derive(Clone)]
@@ -110,6 +113,8 @@ impl PendingRead {
             on_locked: OnLocked::Wait,
             waited_from_ms: 0,
             is_cached_only: false,
+            // A call's timeout allows for one whole wait, which an earlier attempt may have used.
+            wait_ms_max: POLL_WAIT_MS as u16 / if header.attempt == 0 { 1 } else { 8 },
         }
     }
 

@@ -17,7 +17,8 @@ impl QueryHandler<'_> {
     /// Accepts a confirmed request, or returns the status for its rejection.
     pub(super) fn queue_waiter(&mut self, slot: Slot, read: &PendingRead, query: Query) -> Result<(), Status> {
         let state = &self.shards[slot];
-        let request = LockRequest::decode(query.payload).map_err(|_| Status::Malformed)?;
+        let mut request = LockRequest::decode(query.payload).map_err(|_| Status::Malformed)?;
+        request.wait_ms = request.wait_ms.min(read.wait_ms_max);
         let key = LookupKey::new(query.keyspace, &request.key);
         state.check_ownership(&self.env.map, read.epoch, key).map_or(Ok(()), Err)?;
         let waiters = Shares::from_iter(self.consensus.lock_queues.values().flat_map(|it| it.waiters().iter()));

@@ -20,7 +20,7 @@ use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::query::Query;
-use ringkv_wire::msg::watch::{POLL_WAIT_MS, PollReply, PollRequest};
+use ringkv_wire::msg::watch::{PollReply, PollRequest};
 use ringkv_wire::status::Status;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -107,7 +107,8 @@ impl QueryHandler<'_> {
         let state = &self.shards[slot];
         let Query { shard, keyspace, .. } = query;
         let retention_ms = state.replica.change_logs().get(keyspace).map_or(u64::MAX, |log| log.setting.retention_ms);
-        let deadline_ns = reply_to.received_ns + POLL_WAIT_MS.min(retention_ms / WAITS_PER_RETENTION) * 1_000_000;
+        let wait_ms = u64::from(read.wait_ms_max).min(retention_ms / WAITS_PER_RETENTION);
+        let deadline_ns = reply_to.received_ns + wait_ms * 1_000_000;
         let generation = state.generation;
         let epoch = read.epoch;
         let poll = Poll { reply_to, shard, generation, keyspace, epoch, request, deadline_ns, bytes };
