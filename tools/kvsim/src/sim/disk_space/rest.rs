@@ -2,6 +2,7 @@
 
 use super::{MS, Phase, used_bytes};
 use ringkv_admin::health::Cause;
+use ringkv_core::meta::report_interval_ns;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,11 @@ impl Phase {
         let mut moved_ns = started_ns;
         loop {
             exec.sleep(POLL_NS).await;
+            // Until each store has reported again, the planner cannot know what the last step has written.
+            let knows_sizes = exec.now_ns() > started_ns + report_interval_ns(&map) + POLL_NS;
             for next in self.cluster.checker.maps() {
                 if next.epoch > map.epoch {
-                    if self.check_moves(&map, &next, &mut changes)? {
+                    if self.check_moves(&map, &next, knows_sizes, &mut changes)? {
                         moved_ns = exec.now_ns();
                     }
                     map = next;
@@ -62,6 +65,7 @@ impl Phase {
         &self,
         old: &ClusterMap,
         new: &ClusterMap,
+        knows_sizes: bool,
         changes: &mut BTreeMap<(ShardId, NodeId), u32>,
     ) -> Result<bool, String> {
         let before = listed_replicas(old);
@@ -74,7 +78,7 @@ impl Phase {
             }
         }
         for &(shard, node) in after.difference(&before).filter(|(shard, _)| *shard != ShardId::META) {
-            if self.is_overfilled(new, node) {
+            if knows_sizes && self.is_overfilled(new, node) {
                 return Err(format!("{shard} moves to {node}, which has no space for it"));
             }
         }
