@@ -198,7 +198,11 @@ impl Reports {
         self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
         for shard in map.shards.iter().filter(|shard| shard.revision == map.epoch) {
             for replica in shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining) {
-                self.stores.entry(replica.store).and_modify(|store| store.advanced_ns = now.boot_ns);
+                // Only a stuck store gets new time, or each further move would prolong the wait of the earlier ones.
+                if let Some(store) = self.stores.get_mut(&replica.store).filter(|it| it.is_stuck(now, self.timeout_ns))
+                {
+                    store.advanced_ns = now.boot_ns;
+                }
                 self.nodes.entry(replica.store.node).and_modify(|node| node.awaited_ns = now.boot_ns);
             }
         }
@@ -573,6 +577,26 @@ mod tests {
         assert_eq!(stuck_seconds(|second| second % 10 != 0).first(), Some(&15));
         assert_eq!(stuck_seconds(|second| second % 10 < 4), [0; 0]);
         assert_eq!(stuck_seconds(|second| second < 90).last(), Some(&89));
+    }
+
+    #[test]
+    fn new_moves_do_not_keep_an_unfit_store_from_becoming_stuck() {
+        let profile = |id| NodeInfo::new(NodeId(id), format!("kv-{id}:7400").parse().unwrap(), 1).profile();
+        let mut map = super::super::found(ClusterId([7; 16]), &[1, 2, 3].map(profile), &Default::default()).unwrap();
+        map.shards[0].replicas[0].role = ReplicaRole::Joining;
+        map.shards[0].revision = map.epoch;
+        let store = map.shards[0].replicas[0].store;
+        let at = |second: u64| Now { boot_ns: (100 + second) * 1_000_000_000, wall_ms: 0 };
+        let mut reports = Reports::new(&map, at(0));
+        let is_stuck = |&second: &u64| {
+            let report = StoreReport { epoch: map.epoch, is_unfit: true, ..StoreReport::default() };
+            reports.record(&map, at(second), store, report);
+            if second % 5 == 0 {
+                reports.follow(&map, at(second));
+            }
+            reports.health(&map, at(second), &|_| false).stuck.contains(&store)
+        };
+        assert_eq!(Vec::from_iter((0..30).filter(is_stuck)), [13, 14, 28, 29], "a stuck store gets time for a move");
     }
 
     #[test]
