@@ -17,7 +17,7 @@ use ringkv_net::{Dialer, unique_id};
 use ringkv_wire::access::{Grant, Right, TokenInfo};
 use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, PlanReport};
-use ringkv_wire::ring::topology::{NodeInfo, NodeState};
+use ringkv_wire::ring::topology::NodeInfo;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{AdminError, Builder, ClusterMap, NodeId, StoreId};
@@ -149,7 +149,7 @@ impl Admin {
     /// Returns the addresses to try, in cyclic order from the contact. The seeds are among them, because the addresses
     /// in the map may be unreachable from here.
     fn addresses(&self) -> Vec<Address> {
-        let active = self.map.nodes.iter().filter(|node| node.state == NodeState::Active);
+        let active = self.map.active_nodes();
         let members = active.take(FALLBACKS_MAX).map(|node| self.dialer.working_address(self.map.cluster, node));
         let mut addresses: Vec<Address> = members.chain(self.seeds.iter().cloned()).collect();
         addresses.sort_by_key(|address| (*address < self.contact, address.clone()));

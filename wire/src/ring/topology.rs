@@ -264,7 +264,7 @@ impl ClusterMap {
         let count = |states: &[NodeState]| hosts().filter(|node| states.contains(&node.state)).count();
         let mut nodes = count(&[NodeState::Active, NodeState::Dead, NodeState::Draining]);
         if pool.id == META_POOL {
-            let data = self.pools.iter().filter(|pool| pool.id != META_POOL).map(|pool| usize::from(pool.replicas));
+            let data = self.data_pools().map(|pool| usize::from(pool.replicas));
             nodes = count(&[NodeState::Active, NodeState::Dead]).max(data.max().unwrap_or(0).min(nodes));
         }
         nodes.min(pool.replicas.into()).max(1) as u8
@@ -433,6 +433,16 @@ impl ClusterMap {
     /// Returns the shards of all pools that are splitting.
     pub fn splitting_shards(&self) -> impl Iterator<Item = ShardId> {
         self.shards.iter().filter(|shard| shard.state == ShardState::Splitting).map(|shard| shard.id)
+    }
+
+    /// Returns the nodes in the state [`NodeState::Active`].
+    pub fn active_nodes(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.nodes.iter().filter(|node| node.state == NodeState::Active)
+    }
+
+    /// Returns all pools but that of the meta group.
+    pub fn data_pools(&self) -> impl Iterator<Item = &PoolInfo> {
+        self.pools.iter().filter(|pool| pool.id != META_POOL)
     }
 
     /// Returns the keyspaces that `pool` stores.

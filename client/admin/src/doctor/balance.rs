@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use ringkv_wire::msg::admin::PlanReport;
-use ringkv_wire::ring::topology::{META_POOL, NodeState, ShardInfo, ShardState};
+use ringkv_wire::ring::topology::{META_POOL, ShardInfo, ShardState};
 use ringkv_wire::store_status::StoreStatus;
 
 use super::cluster::{machine_count, reports};
@@ -172,7 +172,7 @@ fn fragile_shards<'a>(map: &ClusterMap, domain: impl Fn(NodeId) -> Option<&'a st
 }
 
 fn racks(map: &ClusterMap, mut out: Reporter<'_>) {
-    let active = || map.nodes.iter().filter(|node| node.state == NodeState::Active && !node.meta_only);
+    let active = || map.active_nodes().filter(|node| !node.meta_only);
     let mut weights: BTreeMap<&str, u64> = BTreeMap::new();
     active().for_each(|node| *weights.entry(&node.rack).or_default() += u64::from(node.total_weight()));
     // A cluster in one rack, or without rack names, makes no claim to survive the loss of a rack.

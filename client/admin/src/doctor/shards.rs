@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringkv_wire::ring::topology::{META_POOL, NodeState};
+use ringkv_wire::ring::topology::META_POOL;
 
 use super::finding::Reporter;
 use super::finding::Severity::{Note, Warning};
@@ -15,9 +15,8 @@ const STORE_REPLICAS_ADVISED_MAX: usize = 64;
 
 /// Reports pools that have 2 replicas or leave stores without one, and stores with too many replicas.
 pub fn check(map: &ClusterMap, mut out: Reporter<'_>) {
-    let active = map.nodes.iter().filter(|node| node.state == NodeState::Active);
-    let stores: usize = active.map(|node| usize::from(node.stores)).sum();
-    for pool in map.pools.iter().filter(|pool| pool.id != META_POOL) {
+    let stores: usize = map.active_nodes().map(|node| usize::from(node.stores)).sum();
+    for pool in map.data_pools() {
         if is_pair(map, pool) {
             out.add(Warning, "A pool has 2 replicas, and tolerates no failure.", PAIR_REMEDY)
                 .on(format!("pool {}", pool.id), "a majority is both replicas");

@@ -72,13 +72,12 @@ fn report_large_shard(map: &ClusterMap, replica: &ReplicaSize, capacity_bytes: u
 
 /// Warns if the replicas of a node that dies would not fit below the low watermarks of the other nodes.
 pub fn rebuild_room(survey: &Survey, mut out: Reporter<'_>) {
-    let active = || survey.map.nodes.iter().filter(|node| node.state == NodeState::Active);
     let spare_bytes = |node: &NodeInfo| match NodeDisk::of(node, &survey.replies) {
         Some(disk) => disk.usage.usable_bytes().saturating_sub(disk.usage.low_watermark_bytes),
         None => reports(survey, node).find_map(|status| status.spare_bytes).unwrap_or(u64::MAX),
     };
-    let room = BTreeSet::from_iter(active().map(|node| (spare_bytes(node), node.id)));
-    for node in active() {
+    let room = BTreeSet::from_iter(survey.map.active_nodes().map(|node| (spare_bytes(node), node.id)));
+    for node in survey.map.active_nodes() {
         let mut replicas: Vec<(ShardId, u64)> = match NodeDisk::of(node, &survey.replies) {
             Some(disk) => disk.usage.replicas.iter().map(|replica| (replica.shard, replica.bytes)).collect(),
             None => reports(survey, node).flat_map(replica_sizes).collect(),

@@ -1,6 +1,6 @@
 //! The facts that `kvctl status` reports although they are no faults, each with what the operator can do.
 
-use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, PoolInfo, ShardState};
+use ringkv_wire::ring::topology::{NodeInfo, NodeState, PoolInfo, ShardState};
 
 use super::{Replies, answers, locks, undelivered};
 use crate::admin::usage::near_limit;
@@ -20,7 +20,7 @@ pub(crate) fn is_pair(map: &ClusterMap, pool: &PoolInfo) -> bool {
 pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let mut notes = Vec::new();
     // Too few nodes are no fault, because a single node would never be healthy.
-    for pool in map.pools.iter().filter(|pool| pool.id != META_POOL) {
+    for pool in map.data_pools() {
         let id = pool.id;
         let asked = pool.replicas;
         let wanted = map.wanted_replicas(pool);

@@ -10,7 +10,7 @@ use ringkv_wire::access::Right;
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count};
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, KeyspaceInfo, NodeInfo, PoolInfo};
 
 use crate::manifest::{Manifest, Settings};
 use crate::reporter::Reporter;
@@ -49,7 +49,7 @@ impl Layout {
 
     /// Returns whether `hosts` can carry the pools that `restored` still needs, with at most `shards_max` shards each.
     fn fits(&self, restored: &[Settings], shards_max: usize, map: &ClusterMap, hosts: &[NodeInfo]) -> bool {
-        let present = map.pools.iter().filter(|it| it.id != META_POOL);
+        let present = map.data_pools();
         let mut pools =
             Vec::from_iter(present.map(|it| shape(it.replicas, map.shard_count(it.id), it.eventual.is_some())));
         let present_count = pools.len();
@@ -65,8 +65,7 @@ impl Layout {
 
     /// Returns the command that creates `old`, which is one of `restored`, as far as `map` can offer its settings.
     pub fn create(&self, old: &Settings, restored: &[Settings], map: &ClusterMap) -> Command {
-        let hosts =
-            Vec::from_iter(map.nodes.iter().filter(|it| it.state == NodeState::Active && it.weight > 0).cloned());
+        let hosts = Vec::from_iter(map.active_nodes().filter(|it| it.weight > 0).cloned());
         let token = map.security.as_ref().and_then(|security| security.tokens.first());
         let may_choose = token.is_none_or(|token| token.allows(Right::Admin, None));
         let (replicas, shards) = match self.neighbor(old, map).and_then(|it| map.pool(it.pool)) {

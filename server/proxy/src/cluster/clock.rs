@@ -4,7 +4,6 @@ use futures_util::future::join_all;
 use ringkv::Client;
 use ringkv::internal::{ClientExt, store_clock_ms};
 use ringkv_wire::ids::StoreId;
-use ringkv_wire::ring::topology::NodeState;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
@@ -43,7 +42,7 @@ pub async fn follow(client: Client) {
 /// Takes the median of the nodes' offsets, or the lower of two, so that a clock which is ahead expires nothing.
 async fn synchronize(client: &Client) {
     let Ok(map) = client.map().await else { return };
-    let nodes = map.nodes.iter().filter(|node| node.state == NodeState::Active).take(NODES_MAX);
+    let nodes = map.active_nodes().take(NODES_MAX);
     let replies = join_all(nodes.map(|node| offset_ms(client, StoreId::new(node.id.0, 0)))).await;
     let mut offsets = Vec::from_iter(replies.into_iter().flatten());
     offsets.sort_unstable();

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use comfy_table::Table;
 use ringkv_admin::health::Health;
 use ringkv_admin::{NodeId, Survey};
-use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, PoolInfo, ReplicaRole};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
 use super::scope::{HINT, Scope, rack_cell};
@@ -68,7 +68,7 @@ struct ShardRange {
 pub async fn show(args: &ClusterArgs, scope: &Scope) -> anyhow::Result<ExitCode> {
     let Survey { map, health, .. } = args.connect().await?.survey().await?;
     let chosen = scope.nodes(&map)?;
-    let pools = map.pools.iter().filter(|pool| pool.id != META_POOL);
+    let pools = map.data_pools();
     let pools: Vec<PoolRing> = pools.map(|pool| PoolRing::new(&map, pool, &health)).collect();
     if args.json {
         crate::print_or_exit(format_args!("{:#}", serde_json::json!({"positions": POSITIONS, "pools": pools})));

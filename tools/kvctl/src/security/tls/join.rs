@@ -15,7 +15,6 @@ use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken};
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, Token};
 use ringkv_wire::msg::admin::Command;
-use ringkv_wire::ring::topology::NodeState;
 use serde_json::{Value, json};
 
 use super::founding::await_waiting_node;
@@ -52,8 +51,7 @@ pub async fn create(
         .apply(Command::CreateToken { name: name.clone(), hash, grants, ttl_ms, joins: Some(uses), origin: None })
         .await?;
     repin::record_new(admin, hash, &pins, &chains).await;
-    let active = admin.map.nodes.iter().filter(|node| node.state == NodeState::Active);
-    let seeds = active.take(SEEDS_MAX).map(|node| node.address.clone()).collect();
+    let seeds = admin.map.active_nodes().take(SEEDS_MAX).map(|node| node.address.clone()).collect();
     let text = JoinToken { credential: Credential::new(pins, token.with_epoch(epoch).to_bytes()), seeds }.expose();
     let Some(path) = out else { return Ok(json!({"name": name, "uses": uses, "token": text})) };
     ringkv_files::replace(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
