@@ -7,6 +7,7 @@ use crate::meta::{report_interval_ns, sizes_interval_ns};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Time after which an unconfirmed report is repeated, ns.
 const RETRY_NS: u64 = 500_000_000;
@@ -38,6 +39,8 @@ pub struct Reporter {
     settled: BTreeMap<ShardId, u64>,
     /// The time from which a report may carry the sizes of the keyspaces again, boot ns.
     next_sizes_ns: Option<u64>,
+    /// A map from a peer that may be a copy, which will not send it again. It counts only if the leader is lost.
+    pub deferred_map: Option<Arc<ClusterMap>>,
 }
 
 impl Reporter {
@@ -154,6 +157,7 @@ impl Reporter {
         let is_new = self.leader.replace(from) != leader;
         self.has_news |= is_new;
         self.named = None;
+        self.deferred_map = None;
         self.misses = 0;
         self.next_report_ns = now_ns + report_interval_ns(map);
         is_new

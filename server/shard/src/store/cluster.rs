@@ -223,6 +223,8 @@ impl ClusterHandler<'_> {
             && self.integrity.lineage.is_unverified(&self.env.map, from);
         if self.env.failed.is_none() && from != self.env.config.id && !may_mislead {
             self.on_meta_message(now, from, message);
+        } else if may_mislead && let MetaMessage::Map(map) = message {
+            self.cluster.reporter.deferred_map = Some(map);
         }
     }
 }

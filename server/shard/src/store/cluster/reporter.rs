@@ -17,6 +17,11 @@ impl ClusterHandler<'_> {
             let report = self.build_report(now, to);
             self.send_meta(to, MetaMessage::Report(report));
         }
+        if !self.cluster.reporter.has_leader()
+            && let Some(map) = self.cluster.reporter.deferred_map.take()
+        {
+            self.offer_map(map);
+        }
         self.cluster.reporter.next_report_ns()
     }
 

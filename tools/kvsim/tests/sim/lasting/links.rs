@@ -384,6 +384,27 @@ fn nodes_with_new_addresses_form_a_majority_at_once() {
     }
 }
 
+/// Bug: the store dropped the map of the moved peer while it still expected its meta leader, and got no second copy.
+#[test]
+fn store_that_has_lost_the_meta_leader_gets_the_map_from_a_moved_peer() {
+    for stores in [1, 2] {
+        let harness = start(Setup { stores, ..setup() });
+        let cluster = &harness.cluster;
+        let leader = harness.leader(ShardId::META);
+        let [moved, cut_off] = [1, 2].map(|distance| (leader + distance) % 3);
+        let old_epoch = cluster.map().epoch;
+        cluster.kill(moved, false);
+        cluster.change_address(moved);
+        inject(&harness, cut_off, LastingFault::Cut(Direction::With(leader)), FAULT_MS);
+        cluster.start(moved);
+        harness.sleep(2_000);
+        assert!(cluster.map().epoch > old_epoch, "the map must record the move");
+        let is_current = || harness.view(cut_off).is_some_and(|view| view.map.epoch > old_epoch);
+        assert!(!is_current(), "the store must doubt the moved peer at first");
+        assert!(harness.poll(5_000, is_current));
+    }
+}
+
 /// Bug: the other ends took the blame for the two links, and kept trying to transfer to their common end.
 #[test]
 fn leaders_come_to_rest_beside_a_node_with_two_slow_links() {
