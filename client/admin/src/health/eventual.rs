@@ -108,13 +108,17 @@ fn assess_replica(inputs: &Inputs<'_>, shard: ShardId, info: &ReplicaInfo) -> Re
 }
 
 /// Returns whether `store` answers, but counts as dead or has a connection to no other running replica of `shard`.
+/// If there is no such replica, those of the meta group take their place.
 pub(super) fn is_cut_off(inputs: &Inputs<'_>, shard: ShardId, store: StoreId) -> bool {
     let Some(Ok(status)) = inputs.replies.get(&store) else { return false };
     let owners = inputs.map.shard(shard).into_iter().flat_map(ShardInfo::previous).map(|owner| owner.store);
     let mut running = owners.filter(|&other| other != store && inputs.outage(other).is_none()).peekable();
     // A store with an old map does not know which peers it lacks.
     let is_dead = inputs.map.node(store.node).is_some_and(|node| node.state == topology::NodeState::Dead);
-    is_dead || (running.peek().is_some() && running.all(|other| status.unlinked_peers.contains(&other)))
+    if running.peek().is_none() {
+        return is_dead || (shard != ShardId::META && is_cut_off(inputs, ShardId::META, store));
+    }
+    is_dead || running.all(|other| status.unlinked_peers.contains(&other))
 }
 
 impl ReplicaHealth {

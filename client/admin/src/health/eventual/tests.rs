@@ -66,6 +66,23 @@ fn an_owner_without_connections_to_the_others_is_disconnected() {
 }
 
 #[test]
+fn the_only_running_owner_is_disconnected_if_it_reaches_no_meta_replica() {
+    let mut scene = Scene::eventual(4);
+    let shard = scene.map.shards[0].id;
+    let owners = Vec::from_iter(scene.map.shards[0].stores());
+    let spare = scene.replies.keys().copied().find(|store| !owners.contains(store)).unwrap();
+    let mut meta = ShardInfo { id: ShardId::META, ..scene.map.shards[0].clone() };
+    meta.replicas[0].store = spare;
+    scene.map.shards.insert(0, meta);
+    owners[1..].iter().for_each(|&owner| scene.kill(owner));
+    for unlinked in [owners[1..].to_vec(), [&owners[1..], &[spare]].concat()] {
+        let is_isolated = unlinked.contains(&spare);
+        scene.replies.get_mut(&owners[0]).unwrap().as_mut().unwrap().unlinked_peers = unlinked;
+        assert_eq!(is_cut_off(&Inputs::new(&scene.map, &scene.replies), shard, owners[0]), is_isolated);
+    }
+}
+
+#[test]
 fn a_dead_owner_that_answers_is_disconnected() {
     let mut scene = Scene::eventual(3);
     scene.map.nodes[0].state = topology::NodeState::Dead;
