@@ -397,8 +397,8 @@ fn store_that_has_lost_the_meta_leader_gets_the_map_from_a_moved_peer() {
         cluster.change_address(moved);
         inject(&harness, cut_off, LastingFault::Cut(Direction::With(leader)), FAULT_MS);
         cluster.start(moved);
-        harness.sleep(2_000);
-        assert!(cluster.map().epoch > old_epoch, "the map must record the move");
+        assert!(harness.poll(4_000, || cluster.map().epoch > old_epoch), "the map must record the move");
+        harness.sleep(1_000);
         let is_current = || harness.view(cut_off).is_some_and(|view| view.map.epoch > old_epoch);
         assert!(!is_current(), "the store must doubt the moved peer at first");
         assert!(harness.poll(5_000, is_current));
