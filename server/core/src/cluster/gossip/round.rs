@@ -120,7 +120,9 @@ impl Gossip {
         if let Some(&node) = self.members.down.iter().nth(random.below(self.members.down.len())) {
             self.contact(Kind::Ping, node, out);
         }
-        if let Some(seed) = self.seeds.get(random.below(self.seeds.len())).cloned() {
+        // A random choice could miss the only running seed for many rounds.
+        if let Some(seed) = self.seeds.first().cloned() {
+            self.seeds.rotate_left(1);
             // Changes are left out: a seed that does not exist would use up their pushes.
             let digest = self.members.next_digest();
             let datagram = self.datagram(Kind::Push(digest), ANY_NODE);

@@ -193,6 +193,18 @@ fn the_largest_records_are_pushed_and_synced() {
 }
 
 #[test]
+fn a_minority_contacts_its_seeds_in_turn() {
+    for count in [2, 3, 5, 10] {
+        let mut gossip = node(4);
+        let seeds = Vec::from_iter((10..10 + count).map(address));
+        gossip.set_seeds(seeds.clone());
+        let rounds = (0..u64::from(count)).flat_map(|round| tick(&mut gossip, round * 500).datagrams);
+        let contacted = Vec::from_iter(rounds.map(|(to, _)| to));
+        assert!(seeds.iter().all(|seed| contacted.contains(seed)), "{count} seeds");
+    }
+}
+
+#[test]
 fn a_minority_contacts_a_seed_in_every_round() {
     for (count, expected) in [(3, 1), (4, 10)] {
         let mut gossip = node(count);
