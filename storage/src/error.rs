@@ -1,6 +1,7 @@
 //! Error types: [`DiskError`] for a failed file operation, and [`StorageError`] for the WAL and the engine.
 
 use ringkv_wire::ids::{ReplicaId, ShardId};
+use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -61,23 +62,23 @@ pub enum DiskError {
         /// File offset of the operation, if it has one.
         offset: Option<u64>,
         /// The error from the operating system.
-        source: Arc<std::io::Error>,
+        source: Arc<io::Error>,
     },
 }
 
 /// Returns the remedy for an error that the process's environment causes, with its separator, or an empty string.
-pub fn remedy(error: &std::io::Error) -> &'static str {
+pub fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
-        std::io::ErrorKind::FileTooLarge => "; raise the limit on file sizes (`ulimit -f`)",
-        std::io::ErrorKind::PermissionDenied => "; give the user of this process access to the directory and its files",
-        std::io::ErrorKind::ReadOnlyFilesystem => "; mount the file system for writing",
+        ErrorKind::FileTooLarge => "; raise the limit on file sizes (`ulimit -f`)",
+        ErrorKind::PermissionDenied => "; give the user of this process access to the directory and its files",
+        ErrorKind::ReadOnlyFilesystem => "; mount the file system for writing",
         _ if is_exhausted(error) => "; raise the limit on open files (`ulimit -n`), or close other files",
         _ => "",
     }
 }
 
 /// Returns whether `error` means that the process or the system has no free file descriptor.
-pub(crate) fn is_exhausted(error: &std::io::Error) -> bool {
+pub(crate) fn is_exhausted(error: &io::Error) -> bool {
     // `ENFILE` and `EMFILE`.
     matches!(error.raw_os_error(), Some(23 | 24))
 }
@@ -92,11 +93,11 @@ const DEVICE_ERRORS: [i32; 6] = [5, 61, 84, 121, 74, 117];
 
 impl DiskError {
     /// Wraps an error from the operation `what` on `path`. A missing file and a full disk get their own variants.
-    pub fn io(path: &str, what: &'static str, source: std::io::Error) -> DiskError {
+    pub fn io(path: &str, what: &'static str, source: io::Error) -> DiskError {
         let path = path.to_owned();
         match source.kind() {
-            std::io::ErrorKind::NotFound => DiskError::NotFound { path },
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => DiskError::NoSpace { path },
+            ErrorKind::NotFound => DiskError::NotFound { path },
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => DiskError::NoSpace { path },
             _ => DiskError::Io { path, what, offset: None, source: Arc::new(source) },
         }
     }

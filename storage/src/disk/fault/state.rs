@@ -7,6 +7,7 @@ use crate::error::DiskError;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -237,7 +238,7 @@ impl State {
 
     /// Resolves each abandoned change with probability 25%.
     fn apply_abandoned(&mut self) {
-        for change_id in std::mem::take(&mut self.abandoned) {
+        for change_id in mem::take(&mut self.abandoned) {
             if self.below(4) != 0 {
                 self.abandoned.insert(change_id);
             } else if let Some(change) = self.in_flight.remove(&change_id) {
@@ -295,7 +296,7 @@ impl State {
             }
             Change::SyncDir { path } => {
                 let (now, later): (Vec<_>, Vec<_>) =
-                    std::mem::take(&mut self.unsynced_names).into_iter().partition(|change| change.in_dir(&path));
+                    mem::take(&mut self.unsynced_names).into_iter().partition(|change| change.in_dir(&path));
                 self.unsynced_names = later;
                 now.into_iter().for_each(|change| self.persist_name(change));
             }
@@ -402,7 +403,7 @@ impl State {
     }
 
     pub(super) fn crash_process(&mut self) {
-        for (_, change) in std::mem::take(&mut self.in_flight) {
+        for (_, change) in mem::take(&mut self.in_flight) {
             self.apply_partially(change);
         }
         self.abandoned.clear();
@@ -425,7 +426,7 @@ impl State {
     }
 
     fn lose_names(&mut self, percent: u64) {
-        let unsynced = std::mem::take(&mut self.unsynced_names);
+        let unsynced = mem::take(&mut self.unsynced_names);
         // A journaling file system keeps a prefix of the changes. Others keep an arbitrary subset.
         let journal = self.below(2) == 0;
         let mut alive = true;
@@ -436,7 +437,7 @@ impl State {
                 self.persist_name(change);
             }
         }
-        let dirs = std::mem::take(&mut self.durable_dirs);
+        let dirs = mem::take(&mut self.durable_dirs);
         // A directory is lost with its parent. The sorted order visits parents first.
         for dir in dirs {
             if parent(&dir).is_empty() || self.durable_dirs.contains(parent(&dir)) {
@@ -452,7 +453,7 @@ impl State {
     /// Applies the effect of [`Fault::FailedSync`].
     pub(super) fn fail_sync(&mut self, inode: u64) {
         let mut file = self.inodes.remove(&inode).unwrap_or_default();
-        let unsynced = std::mem::take(&mut file.unsynced);
+        let unsynced = mem::take(&mut file.unsynced);
         file.persist_random_sectors(unsynced, 50, || self.rng.next_u64());
         self.inodes.insert(inode, file);
     }
@@ -468,7 +469,7 @@ impl State {
 
 impl Inode {
     fn sync(&mut self) {
-        for (offset, data) in std::mem::take(&mut self.unsynced) {
+        for (offset, data) in mem::take(&mut self.unsynced) {
             self.durable.write_shared(&self.visible, offset, &data);
         }
         self.durable.size = self.visible.size;
@@ -491,7 +492,7 @@ impl Inode {
         if random() % 100 < percent {
             self.durable.size = self.durable.size.max(self.visible.size);
         }
-        let unsynced = std::mem::take(&mut self.unsynced);
+        let unsynced = mem::take(&mut self.unsynced);
         self.persist_random_sectors(unsynced, percent, random);
         self.visible = self.durable.clone();
     }
