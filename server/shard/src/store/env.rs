@@ -52,6 +52,8 @@ pub(super) struct Env {
     pub(super) timing: LoopTiming,
     /// The commit time as of the last health tick.
     pub(super) commit_time: CommitTime,
+    /// The same among the fit stores alone.
+    pub(super) fit_commit_time: CommitTime,
     /// Whether the store had a fault at the last health tick.
     pub(super) has_fault: bool,
     /// The peers that were unfit then.

@@ -208,6 +208,7 @@ async fn try_open(
         failures,
         clock,
         commit_time: Default::default(),
+        fit_commit_time: Default::default(),
         has_fault: false,
         undelivered_ns: 0,
         lost_peers: Vec::new(),

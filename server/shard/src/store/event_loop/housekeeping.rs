@@ -42,6 +42,7 @@ impl Store {
             self.use_accepted_links(now);
             self.health().health_tick(now, lag_ns);
             self.env.commit_time = self.health().commit_time();
+            self.env.fit_commit_time = self.health.monitor.commit_time();
             self.env.undelivered_ns = self.cluster.reporter.undelivered_ns;
             self.env.has_fault = self.health.monitor.has_fault();
             self.env.unfit_peers = self.health.monitor.unfit_peers();

@@ -73,7 +73,11 @@ impl EventualHandler<'_> {
         let out = &mut eventual.effects;
         let map = &*self.env.map;
         let is_confirmed = self.integrity.lineage.is_confirmed();
-        let commit_time = self.env.commit_time;
+        // A Raft group that needs a slow store must not lengthen the waits of a shard without that store.
+        let has_slow_owner =
+            || map.shard(shard).is_some_and(|it| it.stores().any(|it| self.health.monitor.reports_fault(it)));
+        let is_unaffected = self.env.fit_commit_time < self.env.commit_time && !has_slow_owner();
+        let commit_time = if is_unaffected { self.env.fit_commit_time } else { self.env.commit_time };
         let mut cx = Step {
             now,
             peer_time_ms,

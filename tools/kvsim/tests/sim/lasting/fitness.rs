@@ -1,6 +1,7 @@
 //! An unfit store loses its leaders and its eventual coordination within 5 s, and receives no replicas.
 
 use super::{LARGE_PACKETS, failed_puts, inject, leaders, problems, setup, start, wait_for_status};
+use crate::harness::eventual::blind_put;
 use crate::harness::{Harness, MS, Setup};
 use futures_util::future::join_all;
 use kvsim::faults::lasting::{Direction, LastingFault, Reach};
@@ -353,4 +354,31 @@ fn repair_that_is_stuck_on_an_unfit_node_goes_to_another() {
         wait_for_status(&harness, "healthy");
         harness.verify();
     }
+}
+
+/// Bug: the coordinator waited for 6 commit times of the meta group, and the later updates of the key waited behind.
+#[test]
+fn raft_group_that_needs_a_slow_disk_delays_no_eventual_shard_without_that_disk() {
+    let harness = Setup { nodes: 5, replace_after_ms: 300_000, ..Setup::eventual() }.start();
+    let [_, _, dead] = harness.owners();
+    let others = harness.other_nodes();
+    [dead, others[0]].into_iter().for_each(|node| harness.kill(node));
+    inject(&harness, harness.machine(others[1]), LastingFault::SlowDisk(1_500), 300_000);
+    harness.sleep(15_000);
+    assert!(problems(&harness).contains("disk"), "{}", problems(&harness));
+    let key = harness.key("key").timeout_ms(3_000);
+    let all_owners = key.w(3);
+    harness.spawn(async move { all_owners.update(blind_put("first")).await });
+    harness.sleep(10);
+    assert_eq!(harness.add_sibling(&key, "second"), 2);
+}
+
+#[test]
+fn eventual_shard_whose_majority_needs_a_slow_owner_waits_for_it() {
+    let harness = Setup { replace_after_ms: 300_000, ..Setup::eventual() }.start();
+    let [sound, slow, dead] = harness.owners();
+    harness.kill(dead);
+    inject(&harness, harness.machine(slow), LastingFault::SlowDisk(1_500), 300_000);
+    harness.sleep(15_000);
+    assert_eq!(harness.add_sibling(&harness.key("key").via(sound), "value"), 2);
 }
