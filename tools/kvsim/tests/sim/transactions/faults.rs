@@ -284,6 +284,16 @@ fn replay_after_a_repair_prepares_and_resolves_a_part_again() {
     // The memtables have room for the transactions, so the peer's tables end before them.
     let limits = StoreLimits { memtable_bytes: 1 << 20, table_bytes: 1 << 20, ..Setup::static_map().limits };
     let script = Script::new(Setup { shards: 2, limits, ..Setup::static_map() });
+    // A `Resolve` cannot be lost within one store, so the leaders must differ.
+    script.write(&script.a, "0", None);
+    script.write(&script.b, "0", None);
+    let shared = script.leader(HOME);
+    if script.leader(OTHER) == shared {
+        let node = script.cluster.nodes[shared].id();
+        script.edit_raft(OTHER, move |from, _| Some(from.node) != node);
+        script.reach("another replica leads", || script.leader(OTHER) != shared);
+        script.heal();
+    }
     script.fill(30_000);
     script.sleep(1_000);
     let follower = (0..3).find(|&n| n != script.leader(HOME) && n != script.leader(OTHER)).expect("3 nodes run");
