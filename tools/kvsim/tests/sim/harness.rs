@@ -362,9 +362,10 @@ impl Harness {
     }
 }
 
-/// Prints the log if `SCRIPT_LOG` asks for it.
+/// Prints the log if `SCRIPT_LOG` asks for it. The value 2 includes all levels.
 pub fn start_log() {
     if env_number("SCRIPT_LOG", 0) > 0 {
-        let _already_set = tracing_subscriber::fmt().without_time().with_test_writer().try_init();
+        let level = if env_number("SCRIPT_LOG", 0) > 1 { tracing::Level::TRACE } else { tracing::Level::INFO };
+        let _already_set = tracing_subscriber::fmt().with_max_level(level).without_time().with_test_writer().try_init();
     }
 }

@@ -43,7 +43,8 @@ fn leaders_leave_a_network_that_becomes_slower_within_4_s() {
 
 #[test]
 fn leaders_leave_a_narrow_link_although_one_follower_is_still_slow_and_the_other_is_behind() {
-    let harness = start(setup());
+    // Among 3 nodes, the slow one would have no fast peers to compare with, and would call itself fit.
+    let harness = start(Setup { nodes: 5, ..setup() });
     start_writers(&harness);
     inject(&harness, 1, LastingFault::SlowNetwork(120), FAULT_MS);
     harness.sleep(6_000);
