@@ -249,8 +249,13 @@ impl Group {
         let is_unable = is_impaired || view.is_apply_stalled || !is_linked;
         // The other end of a slow link may have the blame for it, although only this leader's majority needs it.
         // Likewise, stalled links may leave only a majority with a faulty disk.
-        let is_unfit = |member, state: &StoreState| member != members.me && state.priority != Priority::Fit;
-        let faulty_sync_ns = members.majority_ns(|it, state| if is_unfit(it, state) { state.sync_ns } else { 0 });
+        let faulty_sync_ns = members.majority_ns(|member, state| match state.priority {
+            _ if member == members.me => 0,
+            Priority::Fit => 0,
+            // A write that needs a full disk is refused, which is as bad as a stall.
+            _ if state.is_low_on_space => STALL_NS_MAX,
+            _ => state.sync_ns,
+        });
         let has_stalled_voter = members.voters().any(|member| members.is_stalled(member));
         let majority_ns = round_trip_ns + if has_stalled_voter { faulty_sync_ns } else { 0 };
         let is_nearer = |peer: &Peer| {

@@ -144,6 +144,35 @@ fn leader_whose_majority_needs_a_slow_disk_yields_to_a_voter_with_more_links() {
 }
 
 #[test]
+fn leader_whose_majority_needs_a_full_disk_yields_to_a_voter_with_more_links() {
+    for fault in
+        [LastingFault::Cut(Direction::With(3)), LastingFault::Filter(Direction::To(3), PacketFilter::Of(Link::Append))]
+    {
+        let harness = start_with_5_replicas();
+        inject(&harness, 2, LastingFault::FullDisk, FAULT_MS);
+        inject(&harness, 0, LastingFault::Cut(Direction::With(1)), FAULT_MS);
+        inject(&harness, 0, fault, FAULT_MS);
+        assert!(leaders(&harness, 0) > 0);
+        harness.sleep(5_000);
+        assert_eq!((leaders(&harness, 0), failed_puts(&harness, 10, 800)), (0, 0));
+    }
+}
+
+#[test]
+fn leaders_come_to_rest_if_every_majority_needs_a_full_disk() {
+    let harness = start_with_5_replicas();
+    inject(&harness, 2, LastingFault::FullDisk, FAULT_MS);
+    for n in [3, 4] {
+        inject(&harness, n, LastingFault::Down, FAULT_MS);
+    }
+    harness.sleep(20_000);
+    let elections = harness.cluster.checker.elections();
+    harness.sleep(20_000);
+    assert_eq!(harness.cluster.checker.elections(), elections);
+    assert!(problems(&harness).contains("disk full") && harness.get(0, 3_000));
+}
+
+#[test]
 fn leaders_come_to_rest_if_every_majority_needs_a_slow_node() {
     let harness = start_with_5_replicas();
     inject(&harness, 2, LastingFault::SlowNetwork(200), FAULT_MS);
