@@ -81,6 +81,32 @@ fn purge_may_rely_on_the_report_of_an_owner_that_has_lost_its_checkpoint_since()
     });
 }
 
+/// Bug in the checker: it took the state of a replica without a readable checkpoint for a logged one.
+#[test]
+fn replica_recovers_its_state_once_its_checkpoint_is_readable_again() {
+    assert_passes(Setup::eventual(), |stage| {
+        let [owner, ..] = stage.owners::<3>();
+        stage.add_sibling(&stage.key("alice").w(3), "milk");
+        stage.sleep(5_000);
+        stage.isolate(owner);
+        let n = stage.machine(owner);
+        let actor = stage.replica(owner).unwrap().actor;
+        let admin = stage.admin_of(n);
+        assert_eq!(stage.run(async move { admin.call(Command::Compact).await }), Ok(()));
+        stage.sleep(5_000);
+        // The second round flips the same bits back.
+        for is_readable in [false, true] {
+            stage.kill(owner);
+            for path in stage.tables(n) {
+                stage.cluster.mark_corrupt(n, &path);
+                stage.corrupt_blocks(n, &path);
+            }
+            stage.start(owner);
+            assert_eq!(stage.replica(owner).unwrap().actor == actor, is_readable);
+        }
+    });
+}
+
 /// A shard has one destroyed replica, one that needs a snapshot, and one whose tables were unreadable for a moment. The
 /// shard must come back by itself, with all its writes.
 #[test]

@@ -79,6 +79,7 @@ impl Eventual {
         let fate = Fate { is_damaged: self.unreliable.contains(&dir.0), ended_at: None };
         let log = self.replicas.entry(replica).or_insert_with(|| ReplicaLog::new(dir, state.clone(), fate));
         let durable = log.durable;
+        log.forget_opened_states(index);
         let logged = log.state(index).clone();
         let essence = |state: &ReplicaState| (state.actor, state.phase, state.seen.clone(), state.timestamp);
         // A manifest that has lost the edit of a compaction lists tables that are deleted.

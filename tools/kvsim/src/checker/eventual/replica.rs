@@ -111,6 +111,12 @@ impl ReplicaLog {
         self.versions.entry(key).or_default().push(version);
     }
 
+    /// Forgets the states with which the replica was opened at `index`, after it had lost its data. They were in memory
+    /// only, so a checkpoint that has become readable again restores the logged state.
+    pub fn forget_opened_states(&mut self, index: u64) {
+        self.states.dedup_by(|(later, _), (earlier, _)| *later == index && *earlier == index);
+    }
+
     /// Forgets the entries after `index`.
     pub fn truncate_after(&mut self, index: u64) {
         self.states.retain(|(at, _)| *at <= index);
