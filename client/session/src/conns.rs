@@ -53,7 +53,8 @@ pub(crate) struct Conn {
     pub has_replied: bool,
     /// The time at which the connect began.
     pub dialed_ns: u64,
-    /// The least time that a request gets: twice that of the handshake, which takes a round trip or more.
+    /// The least time that a request gets: twice that of the handshake, which takes a round trip or more. After a late
+    /// reply, it is at least 1 s.
     pub timeout_ns: u64,
     pub clock: ConnClock,
     pub decoder: Decoder,
@@ -371,7 +372,7 @@ impl Conns {
         self.stores.get(&store).and_then(|reach| reach.primary).is_some_and(|key| key.0 < self.first_timely_key)
     }
 
-    /// Returns whether the handshake with `store` was so slow that its requests get more than the attempt timeout, or
+    /// Returns whether `store` has been so slow that its requests get more than the attempt timeout, or
     /// whether they would wait behind a reply that trickles.
     pub fn is_slow(&self, store: StoreId) -> bool {
         self.open_to(store).any(|(_, conn)| {

@@ -460,13 +460,18 @@ impl Session {
 
     /// Handles one message from a store. On an error, the caller closes the connection.
     fn on_reply(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
+        let Some(conn) = self.conns.table.get_mut(&key) else { return Ok(()) };
         if message.kind == Kind::Progress {
-            self.conns.table.entry(key).and_modify(|conn| conn.progress_ns = Some(now.boot_ns));
+            conn.progress_ns = Some(now.boot_ns);
             return Ok(());
         }
         // A late reply to a request that already timed out is not an error. That to a withdrawn probe is normal.
         let Some(request) = self.requests.table.get(message.id) else {
-            self.stats.late_replies += u64::from(message.kind != Kind::MapReply);
+            if message.kind != Kind::MapReply {
+                self.stats.late_replies += 1;
+                // With a short attempt timeout, the reply to each retry would be late too.
+                conn.timeout_ns = conn.timeout_ns.max(failures::PATIENT_SILENCE_NS);
+            }
             return Ok(());
         };
         let unexpected = WireError::InvalidValue { what: "reply kind", got: message.kind as u64 };
@@ -474,10 +479,9 @@ impl Session {
             return Err(unexpected);
         }
         let sent_ns = request.sent_ns;
-        let Some(conn) = self.conns.table.get_mut(&key) else { return Ok(()) };
         let from = conn.store;
         conn.has_replied = true;
-        // A far quicker reply shows that the cause of a slow handshake has passed.
+        // A far quicker reply shows that the cause of a slow handshake or of a late reply has passed.
         if now.boot_ns.saturating_sub(sent_ns) < conn.timeout_ns / 16 {
             conn.timeout_ns = 0;
         }

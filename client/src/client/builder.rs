@@ -136,7 +136,7 @@ impl Builder {
     /// Sets how long the client waits for a reply or a connection before it retries. The default is 1 s.
     ///
     /// Large requests get additional time for their transfer. If the whole network is slow, the client raises this
-    /// timeout by itself, up to 4 times.
+    /// timeout by itself, up to 4 times. A store whose reply has arrived too late gets at least 1 s.
     pub fn attempt_timeout(self, timeout: Duration) -> Builder {
         Builder { attempt_timeout: timeout, ..self }
     }

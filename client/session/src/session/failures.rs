@@ -14,7 +14,7 @@ use ringkv_wire::ids::{Now, StoreId};
 /// The least silence that closes a connection with an eventual increment, whose outcome would be unknown, one in the
 /// middle of a large reply, or one that has just replaced another, whose store may only be slow. It covers two
 /// retransmissions of TCP, or two progress reports.
-const PATIENT_SILENCE_NS: u64 = 1_000_000_000;
+pub(super) const PATIENT_SILENCE_NS: u64 = 1_000_000_000;
 /// Replies *trickle* below 1 Mbit/s.
 const TRICKLE_NS_PER_BYTE: u64 = 8_000;
 /// The time for which the session remembers that the replies of a store trickle.

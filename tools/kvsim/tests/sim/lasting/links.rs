@@ -264,6 +264,35 @@ fn large_reply_arrives_on_the_narrow_link_of_a_client() {
     assert!(harness.run(async move { caller.get("k0", 20_000, ReadLevel::Linearizable).await }));
 }
 
+/// Bug: each reply arrived just after its attempt had timed out, and was discarded.
+#[test]
+fn client_with_a_short_attempt_timeout_waits_longer_after_a_late_reply() {
+    for delay_ms in [90, 300] {
+        let harness = Setup { shards: 1, ..setup() }.start();
+        let machine = harness.cluster.net.add_machine();
+        let caller = harness.clients.new_caller(machine, Some(150));
+        let cluster = &harness.cluster;
+        let mut calls = Vec::new();
+        for n in 0..100 {
+            let caller = caller.clone();
+            calls.push(harness.spawn(async move {
+                let key = format!("k{}", n % 50);
+                caller.put(&key, 10, 3_000).await && caller.get(&key, 3_000, ReadLevel::Linearizable).await
+            }));
+            harness.sleep(40);
+            // The delay grows slowly, so the connection is never silent.
+            let delay_ns = delay_ms.min(10 * n) * MS;
+            let quality = LinkQuality { delay_ns: (delay_ns, delay_ns + MS), ..cluster.plan.lan };
+            for node in cluster.nodes.iter() {
+                cluster.net.set_quality(node.machine, machine, Some(quality));
+                cluster.net.set_quality(machine, node.machine, Some(quality));
+            }
+        }
+        let failed = calls.into_iter().filter(|call| !harness.wait_for(call.clone())).count();
+        assert_eq!(failed, 0, "{delay_ms} ms");
+    }
+}
+
 #[test]
 fn pause_during_a_handshake_lengthens_no_timeout() {
     let harness = Setup { shards: 1, ..setup() }.start();
