@@ -485,22 +485,17 @@ impl Session {
         if now.boot_ns.saturating_sub(sent_ns) < conn.timeout_ns / 16 {
             conn.timeout_ns = 0;
         }
+        let meta = |header| ReplyMeta { header, conn: key, from, sent_ns };
         match (&request.kind, message.kind) {
-            (RequestKind::Write(_), Kind::WriteReply) => {
-                self.replies().on_write_message(now, key, from, sent_ns, message)?
-            }
-            (RequestKind::Read(_), Kind::ReadReply) => {
-                self.replies().on_read_message(now, key, from, sent_ns, message)?
-            }
+            (RequestKind::Write(_), Kind::WriteReply) => self.replies().on_write_message(now, meta, message)?,
+            (RequestKind::Read(_), Kind::ReadReply) => self.replies().on_read_message(now, from, meta, message)?,
             (RequestKind::Read(_) | RequestKind::Write(_), Kind::Refused) => {
                 let (header, results) = decode_read_reply(message.body)?.swap_remove(0);
-                let meta = ReplyMeta { header, conn: key, from, sent_ns };
-                self.replies().on_refused(now, message.id, &meta, &results)?;
+                self.replies().on_refused(now, message.id, &meta(header), &results)?;
             }
             (RequestKind::Query(..), Kind::QueryReply | Kind::Refused) => {
                 let QueryReply { header, payload } = QueryReply::decode(message.body)?;
-                let meta = ReplyMeta { header, conn: key, from, sent_ns };
-                self.query_replies().on_query_reply(now, message.id, &meta, payload);
+                self.query_replies().on_query_reply(now, message.id, &meta(header), payload);
             }
             (RequestKind::Eventual(_), Kind::EventualReply | Kind::Refused) => {
                 self.eventual_replies().on_reply(now, message)?

@@ -2,7 +2,6 @@
 
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::{ReadSource, SMALL_BYTES_MAX};
-use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
 use crate::session::discovery::Refresh;
 use crate::session::handlers::{IdentityHandler, ReplyHandler, RetryHandler};
@@ -30,14 +29,12 @@ impl ReplyHandler<'_> {
     pub(in crate::session) fn on_write_message(
         &mut self,
         now: Now,
-        key: ConnKey,
-        from: Option<StoreId>,
-        sent_ns: u64,
+        meta: impl Fn(StatusHeader) -> ReplyMeta,
         message: Message,
     ) -> Result<(), WireError> {
         for (header, results) in decode_write_reply(message.body)? {
             let part = self.take_replied_part(now, message.id, &header, results.len())?;
-            self.on_write_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
+            self.on_write_reply(now, part, &meta(header), &results);
         }
         Ok(())
     }
@@ -46,9 +43,8 @@ impl ReplyHandler<'_> {
     pub(in crate::session) fn on_read_message(
         &mut self,
         now: Now,
-        key: ConnKey,
         from: Option<StoreId>,
-        sent_ns: u64,
+        meta: impl Fn(StatusHeader) -> ReplyMeta,
         message: Message,
     ) -> Result<(), WireError> {
         let bytes = message.body.len();
@@ -60,7 +56,7 @@ impl ReplyHandler<'_> {
             if let Some(bytes) = bytes_per_key {
                 self.shards[part.shard].large_value_bytes = if bytes > SMALL_BYTES_MAX { bytes } else { 0 };
             }
-            self.on_read_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
+            self.on_read_reply(now, part, &meta(header), &results);
         }
         if let Some(store) = from {
             self.pool().record_read_reply(now, store, bytes, keys);
