@@ -96,9 +96,8 @@ impl<D: Disk> Tree<D> {
     /// Each table is measured once per opening of the engine, and again after a trim below it. A table that cannot be
     /// read counts as hiding nothing, and [`Levels::corruption`](crate::tree::Levels::corruption) reports any
     /// corruption.
-    pub fn measure_hidden_bytes(&self) -> impl Future<Output = ()> + 'static {
-        let tree = self.clone();
-        async move { tree.compactor().measure_next_table().await }
+    pub async fn measure_hidden_bytes(&self) {
+        self.compactor().measure_next_table().await
     }
 
     /// Reads the uncached blocks of the current tables into the free part of the cache, newest run first. Returns the

@@ -7,6 +7,7 @@
 //! operator or for an idle tree, trims a tree whose compaction does not fit, or measures a tree's dead data. The tree
 //! itself chooses the input tables.
 
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::{ReplicaKey, ShardState, TreeState};
@@ -15,6 +16,7 @@ use ringkv_storage::compaction::activity::Load;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::tree::CompactionKind::{self, Deep, Level0};
+use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::Now;
 use std::cmp::Reverse;
 
@@ -68,13 +70,8 @@ impl BackgroundHandler<'_> {
             .collect();
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
             let Some(state) = self.shards.tree_mut(key) else { continue };
-            state.maintenance.compacting = Some(slot);
             state.maintenance.compacting_fully = false;
-            let tree = state.tree.clone();
-            self.spawn_job(async move {
-                let compacted = tree.compact().await.map(|()| true);
-                TaskResult::Compacted { key, compacted }
-            });
+            self.spawn_compaction(key, slot, async |tree| tree.compact().await.map(|()| true));
         }
         // Further splits and balancing moves wait for a rewrite, so it must not wait for level 0 to rest.
         let is_deep_free = !busy.contains(&Deep) && due.iter().all(|(_, kind, _)| *kind != Deep);
@@ -95,14 +92,9 @@ impl BackgroundHandler<'_> {
             };
         };
         let Some(state) = self.shards.tree_mut(key) else { return };
-        state.maintenance.compacting = Some(Deep);
         state.maintenance.compacting_fully = requested.is_none();
-        let tree = state.tree.clone();
-        self.spawn_job(async move {
-            // Run a single step, then pick again: another tree may have become more urgent.
-            let compacted = tree.compact_fully_step().await;
-            TaskResult::Compacted { key, compacted }
-        });
+        // Run a single step, then pick again: another tree may have become more urgent.
+        self.spawn_compaction(key, Deep, async |tree| tree.compact_fully_step().await);
     }
 
     fn start_measurement(&mut self, now: Now) {
@@ -110,13 +102,10 @@ impl BackgroundHandler<'_> {
             .shards
             .trees()
             .find(|state| self.may_compact(now, state) && state.tree.compactor().needs_measurement());
-        let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return };
-        state.maintenance.compacting = Some(Deep);
-        let key = state.key();
-        let measurement = state.tree.measure_hidden_bytes();
-        self.spawn_job(async move {
-            measurement.await;
-            TaskResult::Compacted { key, compacted: Ok(false) }
+        let Some(key) = due.map(ShardState::key) else { return };
+        self.spawn_compaction(key, Deep, async |tree| {
+            tree.measure_hidden_bytes().await;
+            Ok(false)
         });
     }
 
@@ -124,18 +113,29 @@ impl BackgroundHandler<'_> {
         let round = self.purge_round();
         let dropped = self.background.dropped.ids.clone();
         let Some(state) = self.shards.tree_mut(key) else { return };
-        state.maintenance.compacting = Some(Deep);
         state.maintenance.purged_round = round;
-        let tree = state.tree.clone();
         let disk = self.env.host.disk();
         let [_, ballast] = ballast_paths(&self.env.config);
-        self.spawn_job(async move {
+        self.spawn_compaction(key, Deep, async move |tree| {
             let mut compacted = tree.rewriter().drop_keyspaces(&dropped).await;
             if compacted.as_ref().is_err_and(lacks_space) && disk.remove(&ballast).await.is_ok() {
                 compacted = tree.rewriter().drop_keyspaces(&dropped).await;
             }
-            TaskResult::Compacted { key, compacted }
+            compacted
         });
+    }
+
+    /// Runs `job` on the tree of `key`, which occupies `slot` until [`Self::on_compacted`] gets the result.
+    pub(super) fn spawn_compaction(
+        &mut self,
+        key: ReplicaKey,
+        slot: CompactionKind,
+        job: impl AsyncFnOnce(Tree<StoreDisk>) -> Result<bool, StorageError> + 'static,
+    ) {
+        let Some(state) = self.shards.tree_mut(key) else { return };
+        state.maintenance.compacting = Some(slot);
+        let tree = state.tree.clone();
+        self.spawn_job(async move { TaskResult::Compacted { key, compacted: job(tree).await } });
     }
 
     /// Picks the first idle tree that needs a full compaction or is in the middle of one.

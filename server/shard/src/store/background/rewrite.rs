@@ -4,11 +4,10 @@
 //! An inherited file is freed only when its last link goes. That link therefore comes first, so the two children of a
 //! split alternate, and together need the space of about one table.
 
-use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::{ManualStep, TreeState};
 use ringkv_storage::disk::Disk;
-use ringkv_storage::tree::{CompactionKind, SharedTables, TrimBudget};
+use ringkv_storage::tree::{CompactionKind::Deep, SharedTables, TrimBudget};
 use ringkv_wire::ids::Now;
 
 impl BackgroundHandler<'_> {
@@ -46,14 +45,8 @@ impl BackgroundHandler<'_> {
             return false;
         }
         let key = state.key();
-        let Some(state) = self.shards.tree_mut(key) else { return false };
-        state.maintenance.compacting = Some(CompactionKind::Deep);
-        let tree = state.tree.clone();
         self.counters.inherited_table_rewrites += 1;
-        self.spawn_job(async move {
-            let compacted = tree.rewriter().rewrite_inherited_table(&shared).await;
-            TaskResult::Compacted { key, compacted }
-        });
+        self.spawn_compaction(key, Deep, async move |tree| tree.rewriter().rewrite_inherited_table(&shared).await);
         true
     }
 
@@ -63,13 +56,7 @@ impl BackgroundHandler<'_> {
         let is_due =
             |state: &&TreeState| state.tree.rewriter().has_oversized_table(free_bytes) && self.may_compact(now, state);
         let Some(key) = self.shards.trees().find(is_due).map(|state| state.key()) else { return false };
-        let Some(state) = self.shards.tree_mut(key) else { return false };
-        state.maintenance.compacting = Some(CompactionKind::Deep);
-        let tree = state.tree.clone();
-        self.spawn_job(async move {
-            let compacted = tree.rewriter().cut_oversized_table(free_bytes).await;
-            TaskResult::Compacted { key, compacted }
-        });
+        self.spawn_compaction(key, Deep, async move |tree| tree.rewriter().cut_oversized_table(free_bytes).await);
         true
     }
 
@@ -97,10 +84,7 @@ impl BackgroundHandler<'_> {
         let best =
             self.shards.trees().filter(is_due).max_by_key(|it| (has_last_link(it), it.tree.levels().dead_bytes()));
         let Some((key, budget)) = best.map(|state| (state.key(), self.trim_budget(state))) else { return false };
-        let Some(state) = self.shards.tree_mut(key) else { return false };
-        state.maintenance.compacting = Some(CompactionKind::Deep);
-        let tree = state.tree.clone();
-        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.trimmer().trim(&budget).await } });
+        self.spawn_compaction(key, Deep, async move |tree| tree.trimmer().trim(&budget).await);
         true
     }
 }
