@@ -24,14 +24,14 @@ const UNCLAIMED_NS: u64 = 2_000_000_000;
 
 /// One replica's state at one index.
 pub(in crate::store) struct Pin {
-    pub(in crate::store) view: TreeView<StoreDisk>,
-    pub(in crate::store) replica: ReplicaKey,
-    pub(in crate::store) at: PinPoint,
-    pub(in crate::store) taken: Now,
+    pub view: TreeView<StoreDisk>,
+    pub replica: ReplicaKey,
+    pub at: PinPoint,
+    pub taken: Now,
     /// The term of the `Cut` entry, if the pin comes from one.
-    pub(in crate::store) cut_term: Option<u64>,
+    pub cut_term: Option<u64>,
     /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
-    pub(in crate::store) was_last: bool,
+    pub was_last: bool,
     tenant: Tenant,
     /// 0 unless other pins had used up the memory before this one. It is then dropped first, so it cannot displace
     /// them. The more pins of the shard its tenant had, the higher the rank, and the sooner it is dropped.

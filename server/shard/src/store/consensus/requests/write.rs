@@ -39,8 +39,8 @@ pub(crate) enum Passed {
 
 /// A request that is part of an entry.
 pub(in crate::store::consensus) struct AcceptedWrite {
-    pub(in crate::store::consensus) reply_to: ReplyTo,
-    pub(in crate::store::consensus) is_lock_write: bool,
+    pub reply_to: ReplyTo,
+    pub is_lock_write: bool,
     operations: usize,
     /// The bytes that its steps may copy.
     copy_bytes: usize,

@@ -37,14 +37,14 @@ const ASK_SOURCE_NS: u64 = 5_000_000_000;
 
 /// A snapshot that is being fetched.
 pub(in crate::store::consensus) struct IncomingSnapshot {
-    pub(in crate::store::consensus) from: MemberId,
-    pub(in crate::store::consensus) snapshot: u64,
-    pub(in crate::store::consensus) flush_point: FlushPoint,
-    pub(in crate::store::consensus) tables: Vec<OfferedTable>,
+    pub from: MemberId,
+    pub snapshot: u64,
+    pub flush_point: FlushPoint,
+    pub tables: Vec<OfferedTable>,
     /// The task that writes chunks holds a second reference.
-    pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<StoreDisk>>,
+    pub receiver: Rc<SnapshotReceiver<StoreDisk>>,
     /// Whether the rate limit and the pause apply.
-    pub(in crate::store::consensus) is_move: bool,
+    pub is_move: bool,
     /// Whether the transfer goes on while the store is low on space.
     uses_reserve: bool,
     pub(super) round: Round,
