@@ -226,7 +226,7 @@ pub fn heartbeat(bytes: &[u8]) -> bool {
         monitor.on_heartbeat(now_ns, Default::default(), heartbeat.clone());
         monitor.tick(now_ns + 1, &peers, Default::default(), |_| false);
     }
-    monitor.heartbeats(0, Vec::new(), &peers).count() == 1
+    monitor.heartbeats(0, &[]).count() == 1
 }
 
 /// Decodes a greeting, which must encode to the same bytes, and compares its histories.

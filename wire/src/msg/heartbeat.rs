@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 /// The size of a padded link probe. It exceeds a jumbo frame, so it fails on every path with a wrong MTU.
 pub const PADDED_PROBE_BYTES: usize = 10 << 10;
-/// The most shards in [`StoreState::unable`].
+/// The most shards in [`StoreState::unable`], and in [`StoreState::remote`].
 pub const UNABLE_SHARDS_MAX: usize = 1024;
 
 /// How well a replica would lead its shard. The best priority comes first, and so is the smallest.
@@ -46,12 +46,20 @@ pub struct StoreState {
     pub retains_log: bool,
     /// The shards whose replicas on the store have [`Priority::Unable`].
     pub unable: Vec<ShardId>,
+    /// The shards whose replicas on the store would yield as leaders, because their majority needs a very slow link or
+    /// a faulty disk. The list is sent only with [`StoreHeartbeat::machine_ns`].
+    pub remote: Vec<ShardId>,
 }
 
 impl StoreState {
     /// Returns the priority of the store's replica of `shard`.
     pub fn priority_of(&self, shard: ShardId) -> Priority {
         if self.unable.contains(&shard) { Priority::Unable } else { self.priority }
+    }
+
+    /// Returns whether `shard` is in [`StoreState::remote`]. A full list counts for all shards.
+    pub fn is_remote(&self, shard: ShardId) -> bool {
+        self.remote.len() == UNABLE_SHARDS_MAX || self.remote.contains(&shard)
     }
 }
 
@@ -91,6 +99,9 @@ impl StoreHeartbeat {
         out.put_u64(self.wall_ms);
         out.put_u64(self.position);
         self.commit_ns.into_iter().chain(self.machine_ns).for_each(|ns| out.put_u64(ns));
+        if self.machine_ns.is_some() {
+            encode_list(&state.remote, out, |shard, out| out.put_u32(shard.0));
+        }
     }
 
     /// Decodes a heartbeat, which must take up all of `body`.
@@ -110,14 +121,15 @@ impl StoreHeartbeat {
         let is_demoted = flag()?;
         let is_low_on_space = flag()?;
         let retains_log = flag()?;
-        let unable = decode_list(&mut r, "unable shards", 4, |r| r.u32().map(ShardId))?;
-        check_limit("unable shards", unable.len(), UNABLE_SHARDS_MAX)?;
+        let unable = decode_shards(&mut r)?;
         let wall_ms = r.u64()?;
         let position = r.u64()?;
         let commit_ns = (r.remaining() > 0).then(|| r.u64()).transpose()?;
         let machine_ns = (r.remaining() > 0).then(|| r.u64()).transpose()?;
+        let remote = if machine_ns.is_some() { decode_shards(&mut r)? } else { Vec::new() };
         r.finish()?;
-        let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };
+        let state =
+            StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable, remote };
         Ok(StoreHeartbeat {
             sent_ns,
             echo_ns,
@@ -130,4 +142,10 @@ impl StoreHeartbeat {
             machine_ns,
         })
     }
+}
+
+fn decode_shards(r: &mut Reader) -> Result<Vec<ShardId>, WireError> {
+    let shards = decode_list(r, "heartbeat shards", 4, |r| r.u32().map(ShardId))?;
+    check_limit("heartbeat shards", shards.len(), UNABLE_SHARDS_MAX)?;
+    Ok(shards)
 }

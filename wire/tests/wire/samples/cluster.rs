@@ -32,6 +32,7 @@ fn heartbeat(number: usize, optional_fields: usize) -> Sample {
         is_low_on_space: number == 3,
         retains_log: number == 4,
         unable: vec![SHARD],
+        remote: if optional_fields > 1 { vec![SHARD] } else { Vec::new() },
     };
     let is_link_stalled = number == 0;
     let is_behind = number == 1;
@@ -50,7 +51,7 @@ fn heartbeat(number: usize, optional_fields: usize) -> Sample {
         "0100000000000000 0200000000000000 0300000000000000 0400000000000000 {number:02} {} 01000000 05000001
          0500000000000000 0600000000000000 {}",
         flags(5, number),
-        ["0700000000000000", "0800000000000000"][..optional_fields].join(" ")
+        ["0700000000000000", "0800000000000000 01000000 05000001"][..optional_fields].join(" ")
     );
     unchecksummed("store heartbeat", &golden, encoded(|out| heartbeat.encode(out)), |b| {
         StoreHeartbeat::decode(b).map(|heartbeat| encoded(|out| heartbeat.encode(out)))

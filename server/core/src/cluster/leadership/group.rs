@@ -48,6 +48,8 @@ const RETRY_DOUBLINGS_MAX: u32 = 4;
 pub struct GroupView {
     /// The replica's priority.
     pub priority: Priority,
+    /// The replica's majority needs a very slow link or a faulty disk, and another voter is near.
+    pub is_remote: bool,
     /// The delays from which Raft computes its timeouts.
     pub delays: Delays,
     /// A voter is low on space, and the responsive ones with space are no majority.
@@ -84,6 +86,7 @@ pub struct Successor {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     priority: Priority,
+    is_remote: bool,
     is_demoted: bool,
     /// The voter with the longest log takes over soonest.
     matched: Reverse<u64>,
@@ -137,7 +140,8 @@ impl Members<'_> {
     fn majority_ns(&self, delay_ns: impl Fn(MemberId, &StoreState) -> u64) -> u64 {
         // The heartbeats of a stalled or full peer may be quick, but a commit waits for the others if they suffice.
         let is_linked = self.is_linked();
-        let is_full = |member| self.is_low_on_space(member) && self.is_behind(member);
+        // A full peer counts even while it is current. Otherwise, each new leader would seem better than the last one.
+        let is_full = |member| member != self.me && self.is_low_on_space(member);
         let has_space = quorum::has_majority(self.config, |member| !self.is_stalled(member) && !is_full(member));
         let is_passed_over = |member| (is_linked && self.is_stalled(member)) || (has_space && is_full(member));
         let state = |member| self.state(member).filter(|_| !is_passed_over(member));
@@ -201,8 +205,8 @@ pub struct Group {
     followers: BTreeMap<MemberId, Follower>,
     /// The last time at which the links to a majority worked.
     linked_ns: u64,
-    /// The first term in which the replica has led a distant majority beside a near voter. It yields only in that
-    /// term, because the voter may be as far from a majority, and would pass the leadership back.
+    /// The first term in which the replica has led while it was [remote](GroupView::is_remote). In a later term, it
+    /// yields only to a voter that is not remote, because any other would pass the leadership back.
     remote_term: Option<u64>,
     /// The last time at which the replica had no reason to yield.
     fit_ns: u64,
@@ -252,8 +256,8 @@ impl Group {
         let faulty_sync_ns = members.majority_ns(|member, state| match state.priority {
             _ if member == members.me => 0,
             Priority::Fit => 0,
-            // A write that needs a full disk is refused, which is as bad as a stall.
-            _ if state.is_low_on_space => STALL_NS_MAX,
+            // A write that needs a full disk is refused, which is worse than any delay.
+            _ if state.is_low_on_space => u64::MAX / 2,
             _ => state.sync_ns,
         });
         let has_stalled_voter = members.voters().any(|member| members.is_stalled(member));
@@ -266,9 +270,10 @@ impl Group {
                 commit_ns.map(|ns| ns.max(peer.round_trip_ns)),
             )
         };
+        view.is_remote = members.voters().filter_map(|member| members.peer(member)).any(is_nearer);
         if !is_very_slow(majority_ns, Some(0)) {
             self.remote_term = None;
-        } else if is_leader && members.voters().filter_map(|member| members.peer(member)).any(is_nearer) {
+        } else if is_leader && view.is_remote {
             self.remote_term.get_or_insert(raft.term());
         }
         let by_links = if self.remote_term == Some(raft.term()) { Priority::Slow } else { Priority::Fit };
@@ -342,6 +347,7 @@ impl Group {
             let state = Group::reachable(monitor, member)?;
             Some(Rank {
                 priority: state.priority_of(raft.shard()),
+                is_remote: state.is_remote(raft.shard()),
                 is_demoted: state.is_demoted || self.is_distant(monitor, member),
                 matched: Reverse(follower.matched),
                 spread: shard_hash.wrapping_mul(member.store.node.0 << 1 | 1),
@@ -361,7 +367,8 @@ impl Group {
         // A link or a disk that is nearly slow without leaders would be slow with them.
         let is_fit = !state.is_demoted && !is_nearly_slow(state.delay_ns, monitor.state().delay_ns);
         let is_on_probation = self.followers.get(&member).is_some_and(|it| it.current_ns < it.probation_end_ns);
-        leads_no_worse && is_fit && !is_on_probation && is_election_short && !self.is_distant(monitor, member)
+        let is_near = !self.is_distant(monitor, member) && !state.is_remote(raft.shard());
+        leads_no_worse && is_fit && !is_on_probation && is_election_short && is_near
     }
 
     /// Returns the input with which a leader should yield now, if another voter would do better.
@@ -375,6 +382,16 @@ impl Group {
         raft: &Raft,
         is_staying: impl Fn(MemberId) -> bool,
     ) -> Option<Input> {
+        // A heartbeat without `machine_ns` does not tell whether its sender is remote.
+        let is_near = |member: MemberId| {
+            let heartbeat = monitor.peers.get(&member.store).and_then(Peer::heartbeat);
+            is_staying(member)
+                && heartbeat.is_some_and(|it| it.machine_ns.is_some() && !it.state.is_remote(raft.shard()))
+        };
+        if self.view.is_remote && self.successor(monitor, raft, is_near).is_some_and(|it| it.priority == Priority::Fit)
+        {
+            self.remote_term = None;
+        }
         let own = self.view.priority;
         // On slow disks, a problem must last longer than the election would. A full disk does not pass by itself.
         // The majority that this store reaches may include its own disk, which the election would not need.

@@ -2,7 +2,7 @@
 
 use super::peer::{Peer, Probe};
 use super::speed::{SLOW_NS, Speed, disk_probe_interval_ns, is_very_slow, median};
-use super::{MS, Priority};
+use super::{GroupView, MS, Priority};
 use crate::commit_time::CommitTime;
 use crate::conditions::Subject;
 use ringkv_wire::hello::Link;
@@ -263,17 +263,17 @@ impl Monitor {
         }
     }
 
-    /// Returns the heartbeat and the probe for each peer. `unable` are the shards that the store cannot lead, and
-    /// `behind` the stores on which a follower of this one is not current.
-    pub fn heartbeats(
-        &mut self,
-        wall_ms: u64,
-        mut unable: Vec<ShardId>,
-        behind: &BTreeSet<StoreId>,
-    ) -> impl Iterator<Item = Outgoing> {
+    /// Returns the heartbeat and the probe for each peer. `groups` are the states of the store's Raft replicas.
+    pub fn heartbeats(&mut self, wall_ms: u64, groups: &[(ShardId, &GroupView)]) -> impl Iterator<Item = Outgoing> {
+        let shards = |is_listed: &dyn Fn(&GroupView) -> bool| {
+            let listed = groups.iter().filter(|(_, view)| is_listed(view));
+            listed.map(|(shard, _)| *shard).take(UNABLE_SHARDS_MAX).collect()
+        };
         // The priority of an unable store covers all of its shards.
-        unable.truncate(if self.state.priority == Priority::Unable { 0 } else { UNABLE_SHARDS_MAX });
-        self.state.unable = unable;
+        let is_able = self.state.priority != Priority::Unable;
+        self.state.unable = shards(&|view| is_able && view.priority == Priority::Unable);
+        self.state.remote = shards(&|view| view.is_remote);
+        let behind = BTreeSet::from_iter(groups.iter().flat_map(|(_, view)| &view.behind).map(|voter| voter.store));
         self.state.retains_log = !behind.is_empty();
         let ticked_ns = self.ticked_ns;
         let ticks = self.ticks;

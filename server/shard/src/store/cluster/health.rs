@@ -54,15 +54,15 @@ impl Announced {
 }
 
 pub(in crate::store) struct Health {
-    pub(in crate::store) monitor: Monitor,
-    pub(in crate::store) conditions: Conditions,
+    pub monitor: Monitor,
+    pub conditions: Conditions,
     /// The duration of the last WAL write, if one has ended since the last tick, ns.
-    pub(in crate::store) synced_ns: Option<u64>,
+    pub synced_ns: Option<u64>,
     /// Whether the replicas have caught up since the store opened, and the cluster was redundant. It then stays set, so
     /// that one later failure does not make all nodes unready.
-    pub(in crate::store) is_ready: bool,
+    pub is_ready: bool,
     /// The following times are in boot ns.
-    pub(in crate::store) next_tick_ns: u64,
+    pub next_tick_ns: u64,
     ticked_ns: u64,
     /// The last tick at which a voter may have lacked entries.
     log_needed_ns: u64,
@@ -239,10 +239,7 @@ impl HealthHandler<'_> {
     }
 
     fn send_heartbeats(&mut self, now: Now) {
-        let unable = self.shards.iter().filter(|state| state.replica.group_view().priority == Priority::Unable);
-        let unable = unable.map(|state| state.shard).collect();
-        let behind = self.shards.iter().flat_map(|state| &state.replica.group_view().behind);
-        let behind = behind.map(|voter| voter.store).collect();
+        let groups = Vec::from_iter(self.shards.iter().map(|state| (state.shard, state.replica.group_view())));
         let durable_batch = self.wal.storage.durable_batch();
         self.health.announced.advance(durable_batch);
         self.integrity.lineage.on_progress(self.health.announced.position, self.env.map.epoch);
@@ -251,7 +248,7 @@ impl HealthHandler<'_> {
         debug_assert!(position <= durable_batch, "a crash must not undo a position that the peers have seen");
         let links = &mut self.net.links;
         let mut body = Vec::new();
-        for Outgoing { peer, heartbeat, probe } in self.health.monitor.heartbeats(now.wall_ms, unable, &behind) {
+        for Outgoing { peer, heartbeat, probe } in self.health.monitor.heartbeats(now.wall_ms, &groups) {
             body.clear();
             let machine_ns = heartbeat.machine_ns.filter(|_| self.env.map.version >= MACHINE_DELAY_VERSION);
             StoreHeartbeat { position, machine_ns, ..heartbeat }.encode(&mut body);

@@ -158,6 +158,42 @@ fn leader_whose_majority_needs_a_full_disk_yields_to_a_voter_with_more_links() {
     }
 }
 
+/// Bug: a replica yielded only once, and the voter had passed the leadership back while its own links were faulty.
+#[test]
+#[ignore = "run by .ci/slow"]
+fn leader_yields_again_once_the_links_of_another_voter_have_recovered() {
+    for fault in [LastingFault::FullDisk, LastingFault::SlowDisk(1_000), LastingFault::SlowLink(0, 450)] {
+        let harness = start_with_5_replicas();
+        inject(&harness, 2, fault, FAULT_MS);
+        [1, 3, 4].into_iter().for_each(|n| inject(&harness, n, LastingFault::SlowLink(2, 450), 25_000));
+        for peer in [1, 3] {
+            inject(&harness, 0, LastingFault::Cut(Direction::With(peer)), FAULT_MS);
+            inject(&harness, 4, LastingFault::Cut(Direction::With(peer)), 25_000);
+        }
+        start_writers(&harness);
+        harness.sleep(24_000);
+        assert!(leaders(&harness, 0) > 0, "{fault:?}");
+        harness.sleep(6_000);
+        assert_eq!((leaders(&harness, 0), failed_puts(&harness, 10, 800)), (0, 0), "{fault:?}");
+    }
+}
+
+/// Bug: the full voter was current at the start of each term, so each new leader forgot that it had yielded before.
+#[test]
+#[ignore = "run by .ci/slow"]
+fn leaders_come_to_rest_if_a_full_disk_leaves_only_a_majority_with_a_slow_node() {
+    let harness = start_with_5_replicas();
+    inject(&harness, 2, LastingFault::FullDisk, FAULT_MS);
+    for n in [3, 4] {
+        inject(&harness, n, LastingFault::SlowNetwork(200), FAULT_MS);
+    }
+    start_writers(&harness);
+    harness.sleep(30_000);
+    let elections = harness.cluster.checker.elections();
+    harness.sleep(30_000);
+    assert_eq!((harness.cluster.checker.elections(), failed_puts(&harness, 10, 3_000)), (elections, 0));
+}
+
 #[test]
 fn leaders_come_to_rest_if_every_majority_needs_a_full_disk() {
     let harness = start_with_5_replicas();
