@@ -415,7 +415,7 @@ impl Group {
         if now_ns < self.next_attempt_ns || awaits_link_reports {
             return None;
         }
-        let input = self.choose_yield(monitor, raft, is_staying)?;
+        let input = self.choose_yield(now_ns, monitor, raft, is_staying)?;
         let retry_ns = RETRY_NS << self.attempts.min(RETRY_DOUBLINGS_MAX);
         self.next_attempt_ns = now_ns + retry_ns + self.view.delays.campaign_ns / 2;
         self.attempts += 1;
@@ -426,7 +426,13 @@ impl Group {
     ///
     /// A transfer is quicker than an election, so it comes first. But it needs work from the leader, which may be what
     /// has failed. Stepping down needs none, and helps only if the others can elect a better leader.
-    fn choose_yield(&self, monitor: &Monitor, raft: &Raft, is_staying: impl Fn(MemberId) -> bool) -> Option<Input> {
+    fn choose_yield(
+        &self,
+        now_ns: u64,
+        monitor: &Monitor,
+        raft: &Raft,
+        is_staying: impl Fn(MemberId) -> bool,
+    ) -> Option<Input> {
         let own = self.view.priority;
         debug_assert!(raft.role() == Role::Leader && own != Priority::Fit, "only a leader with a problem may yield");
         let is_unable = own == Priority::Unable;
@@ -436,8 +442,10 @@ impl Group {
         let can_follow = |member| state(member).is_some_and(|it| it.priority < own);
         let (_, config) = raft.config();
         // A voter is better only if it reaches a majority. If it does not reach this store, that majority is another.
+        // That majority may also include a voter that this store cannot hear, so an unable leader waits only briefly.
+        let is_overdue = now_ns > self.fit_ns + 2 * RETRY_NS;
         let has_followers = |&member: &MemberId| {
-            Group::reachable(monitor, member).is_none() || quorum::has_majority(config, can_follow)
+            is_overdue || Group::reachable(monitor, member).is_none() || quorum::has_majority(config, can_follow)
         };
         let has_alternative = config.voters.iter().any(|voter| is_better(voter) && has_followers(voter));
         // A store stays slow for seconds after its fault has ended. Its delay shows the recovery sooner.

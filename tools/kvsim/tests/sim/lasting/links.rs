@@ -358,6 +358,30 @@ fn leaders_leave_a_hung_disk_although_one_follower_is_cut_off() {
     assert_eq!(failed_puts(&harness, 10, 3_000), 0);
 }
 
+/// Bug: the leader could not hear the voter with the complete log, so it saw no majority without itself, and stayed.
+#[test]
+fn unable_leader_steps_down_if_one_follower_is_cut_off_and_the_other_needs_a_snapshot() {
+    for is_corrupt in [true, false] {
+        let harness = Setup { replace_after_ms: FAULT_MS, ..Setup::default() }.start();
+        let [unable, cut_off, behind] = [0, 1, 2].map(|step| (harness.leader(SHARD) + step) % 3);
+        harness.cluster.kill(behind, false);
+        (0..30).for_each(|_| harness.write_all());
+        harness.sleep(1_000);
+        if is_corrupt {
+            harness.tables(unable).iter().for_each(|path| harness.corrupt_blocks(unable, path));
+        } else {
+            inject(&harness, unable, LastingFault::HungDisk, FAULT_MS);
+        }
+        harness.cluster.start(behind);
+        harness.sleep(100);
+        inject(&harness, unable, LastingFault::Cut(Direction::With(cut_off)), FAULT_MS);
+        harness.sleep(500);
+        assert_eq!(harness.leader(SHARD), unable);
+        assert!(harness.put_with_timeout("k0", 10, 4_500), "corrupt: {is_corrupt}");
+        assert!(harness.counter("snapshots_installed") > 0);
+    }
+}
+
 #[test]
 fn majority_is_not_blamed_for_the_slow_links_of_two_nodes() {
     let harness = start(Setup { nodes: 5, ..setup() });
