@@ -387,16 +387,20 @@ impl Scene {
         self.start_each(survivors).await;
         settle(&self.cluster, |health| health.verdict() != Verdict::Failing).await?;
         let lost = self.ledger.lost_in(&self.cluster).await?;
-        let unreported = lost.iter().find(|write| match plan.fates.get(&write.shard) {
+        // The plan has no fate for a shard that has split since the write, only for its children.
+        let fate_of = |write: &Write| plan.fates.get(&plan.map.shard_of(write.keyspace, &write.key)?.id);
+        let unreported = lost.iter().find(|write| match fate_of(write) {
             Some(Fate::Lost) => false,
             Some(Fate::Intact) if plan.map.eventual_pool(write.shard).is_none() => true,
             _ => write.round < first_round,
         });
         unreported.map_or(Ok(()), |write| Err(format!("{write:?} is lost, although the plan is {:?}", plan.fates)))?;
+        let is_lost = |shard| plan.fates.get(&shard) == Some(&Fate::Lost);
         let may_lose = |pair: &Pair| {
             pair.shards.iter().any(|shard| match plan.fates.get(shard) {
                 Some(Fate::Lost) => true,
                 Some(Fate::Intact) => false,
+                None if plan.map.children_of(*shard).into_iter().flatten().any(is_lost) => true,
                 _ => pair.round >= first_round,
             })
         };

@@ -30,8 +30,8 @@ pub struct Write {
     pub shard: ShardId,
     /// Whether an eventual write with W = 1 was acknowledged with one copy.
     pub has_one_copy: bool,
-    keyspace: KeyspaceId,
-    key: Bytes,
+    pub keyspace: KeyspaceId,
+    pub key: Bytes,
 }
 
 /// Writes to the default keyspace and to a last-writer-wins one, through one client.
