@@ -294,14 +294,15 @@ impl RefreshHandler<'_> {
 
     /// Dials the next seed or node. If most nodes fail, their addresses may have changed, which only a seed can tell.
     fn seek_newer_map(&mut self, now: Now) {
-        if now.boot_ns < self.map.next_probe_ns {
+        // A seed that announces a newer map stays connected until a map request succeeds.
+        if now.boot_ns < self.map.next_probe_ns || self.conns.seeds().count() >= COMPARED_SEEDS {
             return;
         }
         self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
         let failing = self.conns.stores.keys().filter(|&&store| self.conns.is_failing(store));
         let failing_nodes = BTreeSet::from_iter(failing.map(|store| store.node)).len();
         let tried_nodes = BTreeSet::from_iter(self.conns.stores.keys().map(|store| store.node)).len();
-        if 2 * failing_nodes > tried_nodes && self.conns.seeds().count() < COMPARED_SEEDS {
+        if 2 * failing_nodes > tried_nodes {
             let config = self.config;
             config.seeds.iter().take(COMPARED_SEEDS).for_each(|seed| self.dial_any_store(now, seed.clone()));
         }

@@ -279,6 +279,26 @@ fn session_dials_a_seed_if_its_only_store_answers_everything_but_map_requests() 
     assert!(w.dialed.contains(&address("seed:7000")), "{:?}", w.dialed);
 }
 
+/// Bug: the session dialed another seed every 2 s, and kept each one because it announced the newer map.
+#[test]
+fn connections_are_bounded_while_all_map_requests_are_refused() {
+    let mut w = World::ready();
+    w.auto_map_replies = false;
+    w.map.epoch += 1;
+    w.submit(Command::RefreshMap { min_epoch: w.map.epoch });
+    let mut refused = 0;
+    for _ in 0..1_200 {
+        while let Some(request) = w.take_request(Kind::Map) {
+            let mut body = Vec::new();
+            ringkv_wire::msg::node::encode_map_reply(&w.header(Status::Busy), None, &mut body);
+            w.reply(&request, Kind::MapReply, &body);
+            refused += 1;
+        }
+        w.advance_ms(100);
+    }
+    assert!(refused > 40 && w.open.len() <= 6 + 16, "{refused} refusals, {} connections", w.open.len());
+}
+
 #[test]
 fn dead_nodes_are_dialed_about_once_per_second() {
     let mut w = World::ready_with(|config| config.call_timeout_ms = 60_000);

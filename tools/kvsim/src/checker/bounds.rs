@@ -27,9 +27,9 @@ const WAL_APPENDS_MAX: usize = 512;
 const EXTRA_SEGMENTS: u64 = 4;
 /// Allowance for queued keys of calls that have ended since the session's last sweep, which runs every 100 ms.
 const STALE_KEYS_MAX: usize = 1_024;
-/// Allowance for a session's connections beyond those to the stores: three concurrent seed connections, and one that
-/// was abandoned but is not closed yet.
-const EXTRA_CONNS: usize = 4;
+/// A session dials no further seeds once it has this many connections to them. Below that, it may dial all its seeds at
+/// once, of which each node has one.
+const SEED_CONNS_MAX: usize = 16;
 /// Bound on a session's requests per connection: the window of 64, plus one map request and one status request.
 const REQUESTS_MAX: usize = 64 + 2;
 
@@ -47,7 +47,7 @@ pub fn check_session_bounds(depths: &QueueDepths, pending: usize, stores: usize)
         ("calls tracked by the session", depths.calls, pending),
         ("bytes of pending calls", depths.bytes, defaults.pending_bytes_max),
         ("queued keys", depths.queued_keys, depths.waiting_keys + STALE_KEYS_MAX),
-        ("connections", depths.conns, stores * defaults.connections + EXTRA_CONNS),
+        ("connections", depths.conns, stores * defaults.connections + SEED_CONNS_MAX + stores.min(SEED_CONNS_MAX)),
         ("requests on one connection", depths.requests, REQUESTS_MAX),
         ("bytes of requests on one connection", depths.request_bytes, defaults.window_bytes + MESSAGE_BYTES_MAX),
     ];
@@ -181,7 +181,7 @@ mod tests {
             ("calls tracked", QueueDepths { calls: 4, ..fine }),
             ("bytes of pending calls", QueueDepths { bytes: 1 << 30, ..fine }),
             ("queued keys", QueueDepths { queued_keys: 1_030, ..fine }),
-            ("connections", QueueDepths { conns: 17, ..fine }),
+            ("connections", QueueDepths { conns: 32, ..fine }),
             ("requests on one", QueueDepths { requests: 67, ..fine }),
             ("bytes of requests", QueueDepths { request_bytes: 1 << 30, ..fine }),
         ];
