@@ -2,7 +2,7 @@
 //!
 //! - A leader transfers to the best current voter, if that is better than itself.
 //! - A faulty leader that cannot transfer steps down if the others can elect a better one.
-//!   Otherwise it stays, and serves reads.
+//!   Otherwise it stays, and serves reads. An unable leader stays for only 2 s beside a better voter.
 //! - A replica that knows a better voter campaigns later. It always votes, and wins if only it has the newest log.
 //!
 //! A stalled commit is reported, but lowers no priority. If the leader is the cause, another rule finds it. If the
