@@ -302,6 +302,12 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     async fn fetch_block(&mut self, handle: BlockHandle) -> Result<Block, StorageError> {
         if let Some((cache, _)) = &self.cache {
             cache.permit_disk_read()?;
+            // A salvage scans thousands of ranges within one block. Scrubbing uses no cache, and still reads the block.
+            if let Some(error @ StorageError::Corruption { offset, .. }) = self.table.corruption()
+                && offset == handle.offset
+            {
+                return Err(error);
+            }
         }
         let max_bytes = if self.cache.is_some() { SHORT_READAHEAD_BYTES } else { READAHEAD_BYTES };
         let block = match self.read(handle, max_bytes).await {

@@ -89,7 +89,7 @@ struct SharedState {
     page_directory: OnceLock<PageDirectory>,
     /// The state with a temporarily loaded index. Concurrent users share it, and it is freed after the last one.
     temp_pinned: Mutex<Weak<TableState>>,
-    /// The first confirmed corruption that the table cannot work around.
+    /// The latest confirmed corruption that the table cannot work around.
     corruption: Mutex<Option<StorageError>>,
     /// Whether `corruption` is set, for the frequent checks.
     is_corrupt: AtomicBool,
@@ -557,10 +557,10 @@ impl TableState {
         self.shared.is_corrupt.store(error.is_some(), Ordering::Relaxed);
         *mark = error;
     }
-    /// Marks the table corrupt if `error` is corruption. Call this only after a retry has failed. The first error is
-    /// kept.
+    /// Marks the table corrupt if `error` is corruption. Call this only after a retry has failed. The latest error
+    /// is kept, so that a scan knows the block that the previous scan has failed to read.
     pub(crate) fn record_corruption(&self, error: &StorageError) {
-        if error.is_corruption() && !self.is_corrupt() {
+        if error.is_corruption() {
             self.set_corruption(Some(error.clone()));
         }
     }

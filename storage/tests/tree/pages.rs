@@ -308,6 +308,30 @@ fn corrupt_block_fails_the_page_and_marks_the_tree() {
     assert!(error.is_corruption() && replica.tree.levels().corruption().is_some(), "{error}");
 }
 
+/// Bug: a salvage read a corrupt block twice for each of the thousands of ranges that the block spans.
+#[test]
+fn pages_do_not_read_a_corrupt_block_again_until_a_recheck_has_passed() {
+    let mut replica = Replica::new(FaultDisk::new(1));
+    (0..200_u64).for_each(|number| replica.write(KEYSPACE.0, &number.to_be_bytes(), Some(&scattered(number))));
+    replica.flush().expect("no faults are injected");
+    let file = table_files(&replica.disk).remove(0);
+    let flip = |replica: &Replica| [10, 2000].map(|offset| assert!(replica.disk.flip_bit(&file, offset, 0)));
+    flip(&replica);
+    replica.reopen(replica.disk.crash_process()).expect("the metadata is intact");
+    let row_at = |number: u64| {
+        let end = (number + 1).to_be_bytes();
+        read(replica.tree.reader().page(KEYSPACE, &number.to_be_bytes(), Some(&end), LIMITS))
+    };
+    let failed = Vec::from_iter((0..200).filter(|&number| row_at(number).is_err()));
+    assert!(failed.first() == Some(&0) && failed.len() < 200, "{failed:?}");
+    let last = *failed.last().expect("a page has failed");
+    // The bytes are right again, so only a page that does not read them still fails.
+    flip(&replica);
+    assert!(row_at(last).is_err());
+    block_on(replica.tree.scrubber().recheck()).expect("the table is intact");
+    assert!(failed.iter().all(|&number| row_at(number).is_ok()));
+}
+
 #[test]
 fn descending_page_reads_only_the_end_of_its_range() {
     let mut replica = Replica::with_options(FaultDisk::new(1), EngineOptions::default());
