@@ -25,6 +25,12 @@ impl CommitTime {
         CommitTime(ns.min(COMMIT_NS_MAX))
     }
 
+    /// Wraps the measurement of a majority, or 0 from 5 s on. A majority that needs a hung disk commits nothing, so
+    /// waiting for it would only delay other work.
+    pub fn unless_hung(ns: u64) -> CommitTime {
+        CommitTime(if ns < COMMIT_NS_MAX { ns } else { 0 })
+    }
+
     /// Returns the number of commits that fit into `period_ns`.
     pub fn count_within(self, period_ns: u64) -> u64 {
         period_ns / self.0.max(1)

@@ -366,6 +366,17 @@ impl Monitor {
         CommitTime::from_ns(reported.fold(self.measured_commit_ns(), u64::max))
     }
 
+    /// Returns the commit time of the fastest majority of `stores`, which include this one. It is 0 if that majority
+    /// needs a stalled link or a hung disk, because no wait would then help.
+    pub fn majority_time(&self, stores: impl Iterator<Item = StoreId>) -> CommitTime {
+        let delay_ns = |peer: &Peer| match peer.state() {
+            Some(state) if !peer.is_stalled() => peer.round_trip_ns + state.sync_ns,
+            _ => u64::MAX,
+        };
+        let delays_ns = stores.map(|store| self.peers.get(&store).map_or(0, delay_ns));
+        CommitTime::unless_hung(median(delays_ns).unwrap_or(0))
+    }
+
     fn measured_commit_ns(&self) -> u64 {
         let round_trip_ns = self.fit_peers().map(|peer| peer.round_trip_ns).max().unwrap_or(0);
         let own = Some(&self.state).filter(|state| state.priority == Priority::Fit);

@@ -196,13 +196,14 @@ impl HealthHandler<'_> {
         local
     }
 
-    /// Returns the commit time for the store's timeouts. A slow store counts if a group needs it for its majority.
+    /// Returns the commit time for the store's timeouts. A slow store counts if a shard needs it for its majority.
     pub(in crate::store) fn commit_time(&self) -> CommitTime {
         let delays = self.shards.iter().map(|state| state.replica.group_view().delays);
-        let of_groups = delays.map(|delays| CommitTime::from_ns(delays.round_trip_ns + delays.sync_ns));
-        // A group that needs a hung disk commits nothing, and must not delay the other shards of this store.
-        let working = of_groups.filter(|&time| time < CommitTime::from_ns(u64::MAX));
-        working.fold(self.health.monitor.commit_time(), Ord::max)
+        let of_groups = delays.map(|delays| CommitTime::unless_hung(delays.round_trip_ns + delays.sync_ns));
+        let monitor = &self.health.monitor;
+        let eventual = self.shards.eventual.keys().filter_map(|&shard| self.env.map.shard(shard));
+        let of_eventual = eventual.map(|info| monitor.majority_time(info.stores()));
+        of_groups.chain(of_eventual).fold(monitor.commit_time(), Ord::max)
     }
 
     /// Writes a record without effect, so that a disk that hangs or fails is found before a client needs it.

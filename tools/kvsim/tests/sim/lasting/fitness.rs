@@ -382,3 +382,21 @@ fn eventual_shard_whose_majority_needs_a_slow_owner_waits_for_it() {
     harness.sleep(15_000);
     assert_eq!(harness.add_sibling(&harness.key("key").via(sound), "value"), 2);
 }
+
+/// Bug: the coordinator waited for slow owners only if one of its Raft groups needed them too.
+#[test]
+fn coordinator_waits_for_the_slow_owners_that_no_raft_group_needs() {
+    let harness = Setup { nodes: 4, replace_after_ms: 300_000, ..Setup::eventual() }.start();
+    let keyspace = harness.create("wide", ringkv_wire::eventual::Resolve::Siblings, 4);
+    let lacks = |n, shard| harness.shard_view(n, shard).is_none();
+    let sound = (0..4).find(|&n| lacks(n, crate::harness::SHARD)).expect("a node has no strong replica");
+    let mut others = Vec::from_iter((0..4).filter(|&n| n != sound));
+    others.sort_by_key(|&n| !lacks(n, ringkv_wire::ids::ShardId::META));
+    others[..2].iter().for_each(|&n| inject(&harness, n, LastingFault::SlowDisk(1_500), 300_000));
+    harness.sleep(15_000);
+    let coordinator = harness.cluster.nodes[sound].id().expect("the node has joined");
+    for n in 0..5 {
+        let key = harness.caller.eventual(keyspace, &format!("key{n}")).via(coordinator);
+        assert_eq!(harness.add_sibling(&key, "value"), 3);
+    }
+}
