@@ -25,6 +25,12 @@ impl<M: Mode> Handle<M> {
         self.client.for_each(keys, Bytes::len, (success, KEYS_IN_FLIGHT), call)
     }
 
+    fn read_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Versioned, Plain, M> {
+        self.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
+            handle.read_values(key).timeout_or_default(options.timeout).run().await
+        })
+    }
+
     fn write_many<O: Default + Send + 'static>(
         &self,
         updates: impl Iterator<Item = (impl IntoBytes, Update)>,
@@ -85,9 +91,7 @@ impl<M: Mode> Lww<M> {
 impl<M: Mode> Siblings<M> {
     /// Runs [`Siblings::get`] for each key, like [`Lww::get_many`].
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Versioned, Plain, M> {
-        self.0.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
-            Siblings(handle).get(key).timeout_or_default(options.timeout).run().await
-        })
+        self.0.read_many(keys)
     }
 
     /// Runs [`Siblings::put`] for each key, value and context, like [`Lww::put_many`].
@@ -113,9 +117,7 @@ impl<M: Mode> Siblings<M> {
 impl<M: Mode> Set<M> {
     /// Runs [`Set::members`] for each key, like [`Lww::get_many`].
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Versioned, Plain, M> {
-        self.0.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
-            Set(handle).members(key).timeout_or_default(options.timeout).run().await
-        })
+        self.0.read_many(keys)
     }
 
     /// Runs [`Set::add`] for each key and element, like [`Lww::put_many`].

@@ -21,12 +21,6 @@ impl std::ops::Deref for Value {
     }
 }
 
-impl AsRef<[u8]> for Value {
-    fn as_ref(&self) -> &[u8] {
-        &self.value
-    }
-}
-
 /// The expiry time of a value without a TTL.
 pub const NEVER_MS: u64 = u64::MAX;
 
