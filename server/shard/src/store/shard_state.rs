@@ -168,12 +168,16 @@ impl Shards {
     pub(super) fn insert(&mut self, state: ShardState) {
         assert!(self.slot(state.shard).is_none(), "a store hosts at most one replica of a shard");
         self.states.push(state);
-        *self = Shards::new(std::mem::take(&mut self.states), std::mem::take(&mut self.eventual));
+        self.reindex();
     }
 
     /// Removes a replica. This invalidates all slots.
     pub(super) fn remove(&mut self, slot: Slot) {
         self.states.remove(slot.index());
+        self.reindex();
+    }
+
+    fn reindex(&mut self) {
         *self = Shards::new(std::mem::take(&mut self.states), std::mem::take(&mut self.eventual));
     }
 

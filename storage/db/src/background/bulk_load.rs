@@ -180,7 +180,7 @@ mod tests {
                 if tree.compactor().needs_compaction() && !detector.should_defer(&tree, now, now) {
                     block_on(tree.compact()).expect("compacted");
                 } else if tree.compactor().needs_measurement() {
-                    block_on(tree.measure_hidden_bytes());
+                    block_on(tree.compactor().measure_hidden_bytes());
                 } else {
                     break;
                 }

@@ -292,7 +292,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 return;
             }
             Box::pin(async move {
-                tree.measure_hidden_bytes().await;
+                tree.compactor().measure_hidden_bytes().await;
                 Ok(())
             })
         };

@@ -21,14 +21,17 @@ use std::sync::Arc;
 const SAMPLES: u64 = 256;
 
 impl<D: Disk> Compactor<'_, D> {
-    /// Whether [`Tree::measure_hidden_bytes`](crate::tree::Tree::measure_hidden_bytes) has work to do. The owner calls
-    /// it when no compaction is due.
+    /// Whether [`Self::measure_hidden_bytes`] has work to do. The owner calls it when no compaction is due.
     pub fn needs_measurement(&self) -> bool {
         self.unmeasured_table(&self.levels.version()).is_some()
     }
 
-    /// Runs [`Tree::measure_hidden_bytes`](crate::tree::Tree::measure_hidden_bytes).
-    pub(in crate::tree) async fn measure_next_table(&self) {
+    /// Measures the bytes that one table hides in older tables, which may make a compaction due.
+    ///
+    /// Each table is measured once per opening of the engine, and again after a trim below it. A table that cannot be
+    /// read counts as hiding nothing, and [`Levels::corruption`](crate::tree::Levels::corruption) reports any
+    /// corruption.
+    pub async fn measure_hidden_bytes(&self) {
         let version = self.levels.version();
         let Some((run, live)) = self.unmeasured_table(&version) else { return };
         let (bytes, entries) = self.hidden_by(live, &version.runs[run + 1..]).await.unwrap_or((0, 0));

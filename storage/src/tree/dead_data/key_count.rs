@@ -2,7 +2,7 @@
 //!
 //! Each memtable and each table adds its values, and subtracts the older entries that it hides. A memtable finds these
 //! by testing a sample of its keys against the older data. A table knows them once
-//! [`Tree::measure_hidden_bytes`](crate::tree::Tree::measure_hidden_bytes) has run. Until then, only its tombstones are
+//! [`measure_hidden_bytes`](crate::tree::Compactor::measure_hidden_bytes) has run. Until then, only its tombstones are
 //! taken to hide anything, as in RocksDB's `estimate-num-keys`.
 
 use crate::disk::Disk;

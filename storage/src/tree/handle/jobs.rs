@@ -91,15 +91,6 @@ impl<D: Disk> Tree<D> {
         async move { tree.compactor().pick_and_compact(options, write, lock.await).await }
     }
 
-    /// Measures the bytes that one table hides in older tables, which may make a compaction due.
-    ///
-    /// Each table is measured once per opening of the engine, and again after a trim below it. A table that cannot be
-    /// read counts as hiding nothing, and [`Levels::corruption`](crate::tree::Levels::corruption) reports any
-    /// corruption.
-    pub async fn measure_hidden_bytes(&self) {
-        self.compactor().measure_next_table().await
-    }
-
     /// Reads the uncached blocks of the current tables into the free part of the cache, newest run first. Returns the
     /// number of bytes read.
     ///

@@ -30,7 +30,7 @@ fn maintain(replica: &Replica) {
         if replica.tree.compactor().needs_compaction() {
             block_on(replica.tree.compact()).expect("no faults are injected");
         } else if replica.tree.compactor().needs_measurement() {
-            block_on(replica.tree.measure_hidden_bytes());
+            block_on(replica.tree.compactor().measure_hidden_bytes());
         } else {
             return;
         }
@@ -206,7 +206,7 @@ fn key_estimate_counts_an_overwritten_key_once_and_a_deleted_key_never() {
     replica.flush().expect("no faults are injected");
     // Under heavy load, a table without tombstones is not measured.
     replica.tree.levels().set_load(Load::Idle);
-    block_on(replica.tree.measure_hidden_bytes());
+    block_on(replica.tree.compactor().measure_hidden_bytes());
     assert_near(&replica, 20_000);
     (0..3_000).for_each(|number| replica.write(1, &key(number), None));
     assert_near(&replica, 17_000);

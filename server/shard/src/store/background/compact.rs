@@ -104,7 +104,7 @@ impl BackgroundHandler<'_> {
             .find(|state| self.may_compact(now, state) && state.tree.compactor().needs_measurement());
         let Some(key) = due.map(ShardState::key) else { return };
         self.spawn_compaction(key, Deep, async |tree| {
-            tree.measure_hidden_bytes().await;
+            tree.compactor().measure_hidden_bytes().await;
             Ok(false)
         });
     }

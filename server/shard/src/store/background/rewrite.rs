@@ -44,9 +44,10 @@ impl BackgroundHandler<'_> {
         if state.tree.rewriter().inherited_table_bytes(&shared) > self.wal.compaction_bytes() {
             return false;
         }
-        let key = state.key();
+        self.spawn_compaction(state.key(), Deep, async move |tree| {
+            tree.rewriter().rewrite_inherited_table(&shared).await
+        });
         self.counters.inherited_table_rewrites += 1;
-        self.spawn_compaction(key, Deep, async move |tree| tree.rewriter().rewrite_inherited_table(&shared).await);
         true
     }
 
