@@ -43,6 +43,15 @@ handle!(Set, set);
 handle!(Counter, counter);
 handle!(Siblings, siblings);
 
+/// Returns the [`Call`] of a request, such as `get(key)`, on the handle of `$this`. A request borrows its handle, so
+/// the future owns a clone of the handle, and builds the request at its first poll.
+macro_rules! call {
+    ($this:ident, $($method:ident $arguments:tt).+, $timeout:ident, $convert:expr) => {{
+        let handle = $this.handle.clone();
+        Call::new(&$this.client, async move { handle$(.$method $arguments)+.begin($timeout.0).await }, $convert)
+    }};
+}
+
 fn versioned_fields(found: Versioned) -> (Vec<Bytes>, String) {
     (found.values, found.context.to_string())
 }
@@ -50,23 +59,19 @@ fn versioned_fields(found: Versioned) -> (Vec<Bytes>, String) {
 #[pymethods]
 impl Lww {
     fn get(&self, key: Key, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.get(key).begin(timeout.0).await }, identity)
+        call!(self, get(key), timeout, identity)
     }
 
     fn put(&self, key: Key, value: Value, ttl: MaybeTime, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.put(key, value).ttl(ttl.0).begin(timeout.0).await }, none)
+        call!(self, put(key, value).ttl(ttl.0), timeout, none)
     }
 
     fn delete(&self, key: Key, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.delete(key).begin(timeout.0).await }, none)
+        call!(self, delete(key), timeout, none)
     }
 
     fn ttl(&self, key: Key, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.ttl(key).begin(timeout.0).await }, ringkv::Ttl::remaining)
+        call!(self, ttl(key), timeout, ringkv::Ttl::remaining)
     }
 
     fn delete_many(&self, keys: Vec<Key>, timeout: MaybeTime) -> Call {
@@ -89,18 +94,15 @@ impl Lww {
 #[pymethods]
 impl Set {
     fn members(&self, key: Key, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.members(key).begin(timeout.0).await }, |found| found.values)
+        call!(self, members(key), timeout, |found| found.values)
     }
 
     fn add(&self, key: Key, element: Value, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.add(key, element).begin(timeout.0).await }, none)
+        call!(self, add(key, element), timeout, none)
     }
 
     fn discard(&self, key: Key, element: Value, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.discard(key, element).begin(timeout.0).await }, identity)
+        call!(self, discard(key, element), timeout, identity)
     }
 
     fn delete(&self, key: Key, timeout: MaybeTime) -> Call {
@@ -116,13 +118,11 @@ impl Set {
 #[pymethods]
 impl Counter {
     fn get(&self, key: Key, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.get(key).begin(timeout.0).await }, identity)
+        call!(self, get(key), timeout, identity)
     }
 
     fn add(&self, key: Key, amount: i64, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.add(key, amount).begin(timeout.0).await }, none)
+        call!(self, add(key, amount), timeout, none)
     }
 
     fn scan(&self, range: Range, options: ScanOptions) -> Scan {
@@ -133,20 +133,17 @@ impl Counter {
 #[pymethods]
 impl Siblings {
     fn get(&self, key: Key, timeout: MaybeTime) -> Call {
-        let handle = self.handle.clone();
-        Call::new(&self.client, async move { handle.get(key).begin(timeout.0).await }, versioned_fields)
+        call!(self, get(key), timeout, versioned_fields)
     }
 
     fn put(&self, key: Key, value: Value, context: Option<&str>, timeout: MaybeTime) -> PyResult<Call> {
         let context = context.map_or(Ok(Context::none()), str::parse).map_err(invalid)?;
-        let handle = self.handle.clone();
-        Ok(Call::new(&self.client, async move { handle.put(key, value, &context).begin(timeout.0).await }, none))
+        Ok(call!(self, put(key, value, &context), timeout, none))
     }
 
     fn delete(&self, key: Key, context: &str, timeout: MaybeTime) -> PyResult<Call> {
         let context = context.parse().map_err(invalid)?;
-        let handle = self.handle.clone();
-        Ok(Call::new(&self.client, async move { handle.delete(key, &context).begin(timeout.0).await }, none))
+        Ok(call!(self, delete(key, &context), timeout, none))
     }
 
     fn scan(&self, range: Range, options: ScanOptions) -> Scan {
