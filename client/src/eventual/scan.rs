@@ -43,7 +43,19 @@ impl<M: Mode> Handle<M> {
     }
 }
 
-impl<M: Mode> Lww<M> {
+/// Defines `scan` for each handle, with the documentation that precedes the handle's name.
+macro_rules! scan_methods {
+    ($($(#[$doc:meta])* $handle:ident),*) => {$(
+        impl<M: Mode> $handle<M> {
+            $(#[$doc])*
+            pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
+                Scan::eventual(&self.0, range.into_range())
+            }
+        }
+    )*};
+}
+
+scan_methods!(
     /// Reads the keys with a prefix or in a [range](IntoRange), with their values and TTLs, **in no key order**.
     ///
     /// Each key appears at most once, as a get from R replicas would have returned it during the scan. The scan is not
@@ -63,33 +75,16 @@ impl<M: Mode> Lww<M> {
     /// # Errors
     /// Those of [`Scan::next_page`], with [`ErrorKind::Timeout`] if the client reaches fewer than R replicas of a
     /// shard, and [`ErrorKind::InvalidInput`] after [`Scan::reverse`] or [`Scan::read_level`].
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range())
-    }
-}
-
-impl<M: Mode> Siblings<M> {
+    Lww,
     /// Like [`Lww::scan`], with one row for each sibling. The rows of a key are adjacent and in one page. The page size
     /// and the limit count keys, and a keys-only scan has one row for each key.
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range())
-    }
-}
-
-impl<M: Mode> Set<M> {
+    Siblings,
     /// Like [`Lww::scan`], with one row for each element. The rows of a key are adjacent and in one page. The page size
     /// and the limit count keys, and a keys-only scan has one row for each key.
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range())
-    }
-}
-
-impl<M: Mode> Counter<M> {
+    Set,
     /// Like [`Lww::scan`]. The value of a row is the sum in decimal, as for the counters of a strong keyspace.
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range())
-    }
-}
+    Counter
+);
 
 macro_rules! delete_range_methods {
     ($($handle:ident),*) => {$(
