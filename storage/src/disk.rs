@@ -102,6 +102,13 @@ pub trait Disk: Clone + 'static {
     }
     /// Removes a file. Handles that are open for writing can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
+    /// Like [`Disk::remove`], but a missing file is not an error.
+    async fn remove_if_exists(&self, path: &str) -> Result<(), DiskError> {
+        match self.remove(path).await {
+            Err(DiskError::NotFound { .. }) => Ok(()),
+            removed => removed,
+        }
+    }
     /// Removes an empty directory. The removal is durable after [`Disk::sync_dir`] on the parent.
     async fn remove_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Returns the names in a directory, sorted, without `.` and `..`.

@@ -557,9 +557,8 @@ impl<D: Disk> EngineState<D> {
         }
         let paths = self.context.obsolete.take();
         for path in paths {
-            match self.disk.remove(&path).await {
-                Ok(()) | Err(DiskError::NotFound { .. }) => {}
-                Err(_) => self.context.obsolete.push(path),
+            if self.disk.remove_if_exists(&path).await.is_err() {
+                self.context.obsolete.push(path);
             }
         }
     }

@@ -302,9 +302,8 @@ impl<D: Disk> Inner<D> {
     /// Removes the files of a manifest that `CURRENT` does not name. A failed removal is retried by the next rewrite.
     async fn remove(&self, number: u64) {
         for path in [self.manifest_path(number), self.temp_current_path(number)] {
-            match self.disk.remove(&path).await {
-                Ok(()) | Err(DiskError::NotFound { .. }) => {}
-                Err(_) => self.state.borrow_mut().files.push(number),
+            if self.disk.remove_if_exists(&path).await.is_err() {
+                self.state.borrow_mut().files.push(number);
             }
         }
     }

@@ -50,10 +50,7 @@ impl<D: Disk> EngineState<D> {
     /// Deletes the files of the tables that the manifest lists for `shard`.
     async fn remove_table_files(&self, shard: ShardId) -> Result<(), DiskError> {
         for table in self.manifest.trees().remove(&shard).unwrap_or_default().tables {
-            match self.disk.remove(&self.table_path(table.file.number)).await {
-                Err(DiskError::NotFound { .. }) => {}
-                removed => removed?,
-            }
+            self.disk.remove_if_exists(&self.table_path(table.file.number)).await?;
         }
         // A journaling file system reuses the blocks only after the removal is durable.
         self.disk.sync_dir(&self.tables_dir).await

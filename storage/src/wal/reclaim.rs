@@ -284,10 +284,8 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
 async fn remove_leftovers<D: Disk>(wal: &Wal<D>) -> Result<(), DiskError> {
     let paths = wal.shared.retired.borrow().leftovers.clone();
     for path in paths {
-        match wal.shared.disk.remove(&path).await {
-            Ok(()) | Err(DiskError::NotFound { .. }) => wal.shared.retired.borrow_mut().leftovers.remove(0),
-            Err(error) => return Err(error),
-        };
+        wal.shared.disk.remove_if_exists(&path).await?;
+        wal.shared.retired.borrow_mut().leftovers.remove(0);
     }
     Ok(())
 }

@@ -335,10 +335,8 @@ impl WalState {
 /// Grows a ballast file to at least `bytes`, or deletes it if that is 0. Returns its size.
 async fn set_ballast(disk: &StoreDisk, path: &str, bytes: u64) -> Result<u64, DiskError> {
     if bytes == 0 {
-        return match disk.remove(path).await {
-            Ok(()) | Err(DiskError::NotFound { .. }) => Ok(0),
-            Err(error) => Err(error),
-        };
+        disk.remove_if_exists(path).await?;
+        return Ok(0);
     }
     let file = match disk.open(path, OpenMode::Write).await {
         Err(DiskError::NotFound { .. }) if bytes == ALIGN as u64 => return Ok(0),

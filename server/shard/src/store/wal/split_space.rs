@@ -72,7 +72,7 @@ impl WalState {
             space.split.wal_paused_until_ns = now.boot_ns + WAL_PAUSE_NS;
         }
         env.spawn(async move {
-            let is_gone = matches!(disk.remove(&path).await, Ok(()) | Err(DiskError::NotFound { .. }));
+            let is_gone = disk.remove_if_exists(&path).await.is_ok();
             TaskResult::BallastChanged { bytes: is_gone.then_some(0) }
         });
     }
