@@ -571,4 +571,10 @@ impl Shards {
         }
         Ok(slot)
     }
+
+    /// Like [`Shards::leader_slot`], for a caller that already has the slot.
+    pub(super) fn check_leader(&self, env: &Env, slot: Slot) -> Result<Slot, Status> {
+        let state = &self[slot];
+        self.leader_slot(env, state.shard, state.generation).map_err(|(_, status)| status)
+    }
 }

@@ -216,7 +216,7 @@ impl RaftHandler<'_> {
     pub(super) fn resume_transactions(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
         let has_open_transactions = !state.replica.transactions.is_empty();
-        if has_open_transactions && self.shards.leader_slot(self.env, state.shard, state.generation).is_ok() {
+        if has_open_transactions && self.shards.check_leader(self.env, slot).is_ok() {
             _ = self.check_locks_known(now, slot);
         }
     }
@@ -256,7 +256,7 @@ impl TransactionHandler<'_> {
 
     /// Returns the slot of `shard` if this store leads it and can serve it.
     fn serving_slot(&self, shard: ShardId) -> Option<Slot> {
-        self.shards.leader_slot(self.env, shard, self.shards[self.shards.slot(shard)?].generation).ok()
+        self.shards.check_leader(self.env, self.shards.slot(shard)?).ok()
     }
 
     /// Handles the messages that concern relays, and passes on the others with the route back to their sender.

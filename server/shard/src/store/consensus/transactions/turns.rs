@@ -30,8 +30,7 @@ impl QueryHandler<'_> {
         let now = self.env.timing.iteration_start();
         let reply_to = read.reply_to;
         let keyspace = query.keyspace;
-        let state = &self.shards[slot];
-        self.shards.leader_slot(self.env, state.shard, state.generation).map_err(|(_, status)| status)?;
+        self.shards.check_leader(self.env, slot)?;
         // A small request would keep its whole receive buffer alive.
         let payload = Bytes::copy_from_slice(&query.payload);
         let asked = Reservation::decode(payload.clone()).map_err(|_| Status::Malformed)?;

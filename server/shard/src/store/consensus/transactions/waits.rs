@@ -67,8 +67,7 @@ impl RaftHandler<'_> {
         bytes: usize,
         wait: Wait,
     ) -> Result<(), Status> {
-        let state = &self.shards[slot];
-        self.shards.leader_slot(self.env, state.shard, state.generation).map_err(|(_, status)| status)?;
+        self.shards.check_leader(self.env, slot)?;
         let usage = self.consensus.transactions.participant_usage();
         if !usage.admits(wait.keyspace(), bytes, self.env.buffer_bytes() / 2) {
             return Err(Status::Busy);
