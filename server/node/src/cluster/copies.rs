@@ -2,13 +2,13 @@
 //!
 //! The check runs before the node gossips or opens a store, so the cluster and its clients never hear of the copy.
 
+use super::seeds::probe_hello;
 use super::{Port, SharedMap};
 use crate::config::Config;
 use crate::error::Exclusion;
 use crate::tls::Tls;
 use ringkv_wire::address::Address;
-use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::{ClientId, StoreId};
+use ringkv_wire::hello::HandshakeStatus;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -27,8 +27,7 @@ pub async fn refuse_copy(config: &Config, map: &SharedMap, port: Port<'_>) -> Re
     if address == config.advertise && leads_to(&address, port).await {
         return Ok(());
     }
-    let hello = Hello { role: Role::Admin, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) };
-    match Tls::dialer(port.tls).dial(&address, hello).await {
+    match Tls::dialer(port.tls).dial(&address, probe_hello()).await {
         Ok((_, reply))
             if (reply.status, reply.cluster, reply.from.node) == (HandshakeStatus::Accepted, own.cluster, own.node) =>
         {

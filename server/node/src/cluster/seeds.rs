@@ -114,8 +114,7 @@ impl Seeds {
     }
 
     async fn handshake(&self, ip: SocketAddr) -> SeedState {
-        let hello = Hello { role: Role::Admin, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) };
-        match self.dialer.dial(&ip.into(), hello).await {
+        match self.dialer.dial(&ip.into(), probe_hello()).await {
             Err(e) => SeedState::Unreachable(e.to_string()),
             Ok((_, Hello { status, .. })) if status.is_denial() => SeedState::Denied(status),
             Ok((_, Hello { status: HandshakeStatus::Removed, cluster, .. })) => SeedState::HasRemoved(cluster),
@@ -128,6 +127,11 @@ impl Seeds {
             Ok((_, Hello { status, .. })) => SeedState::Unreachable(format!("the handshake failed with {status:?}")),
         }
     }
+}
+
+/// Returns a hello that asks any store of a node for the identity of that node.
+pub(super) fn probe_hello() -> Hello {
+    Hello { role: Role::Admin, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) }
 }
 
 impl Probe {
