@@ -394,7 +394,7 @@ async fn prepare_segments<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
             continue;
         }
         let target_bytes = preallocation_target(&wal.shared.state.borrow(), &wal.shared.retired.borrow());
-        if target_bytes <= wal.shared.retired.borrow().zeroed_bytes() || !preallocate(wal, target_bytes).await? {
+        if target_bytes <= wal.preallocating_bytes() || !preallocate(wal, target_bytes).await? {
             return Ok(());
         }
     }

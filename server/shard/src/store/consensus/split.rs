@@ -13,7 +13,6 @@ use ringkv_core::sessions::{Seal, StoredState};
 use ringkv_storage::tree::Tree;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
-use ringkv_wire::ring::hash::{key_hash, position};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use std::collections::BTreeMap;
 
@@ -60,7 +59,7 @@ pub(super) fn restrict_to_range(tree: &Tree<StoreDisk>, map: &ClusterMap) {
         let routings: BTreeMap<KeyspaceId, _> = map.keyspaces.iter().map(|info| (info.id, info.routing)).collect();
         tree.visibility().restrict_inherited(move |keyspace, key| {
             let routing = routings.get(&keyspace);
-            routing.is_none_or(|routing| range.contains(&position(key_hash(keyspace, routing.routing_key(key)))))
+            routing.is_none_or(|routing| range.contains(&routing.position(keyspace, key)))
         });
     }
 }

@@ -100,7 +100,7 @@ impl SnapshotHandler<'_> {
     /// Queues a snapshot for a follower that Raft cannot catch up from the log. Raft repeats this request every 10 s.
     pub(in crate::store::consensus) fn queue_snapshot(&mut self, now: Now, slot: Slot, to: MemberId) {
         let outgoing = self.outgoing_to(now, slot, to);
-        if matches!(outgoing.phase, Phase::Idle { .. }) {
+        if outgoing.is_idle() {
             outgoing.phase = Phase::Queued { from_ns: now.boot_ns };
         }
     }
