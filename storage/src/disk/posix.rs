@@ -6,7 +6,7 @@
 use crate::disk::file_cache::{FileHandle, extra_descriptors};
 use crate::disk::files::{OpenFile, Root};
 use crate::disk::mapped::Section;
-use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
+use crate::disk::{Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
 use futures_channel::oneshot;
 use std::ops::Range;
@@ -79,7 +79,7 @@ impl PosixDisk {
         mut buf: DiskBuf,
         io: fn(&OpenFile, u64, &mut [u8]) -> Result<T, DiskError>,
     ) -> (Result<T, DiskError>, DiskBuf) {
-        check_aligned(file, offset);
+        file.check_aligned(offset);
         let (done, reply) = oneshot::channel();
         let handle = file.clone();
         self.push(Job::Run(Box::new(move || {
@@ -149,7 +149,7 @@ impl Disk for PosixDisk {
     }
 
     async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
-        check_aligned(file, offset);
+        file.check_aligned(offset);
         let open = match file.file() {
             Ok(open) => open,
             Err(error) => return (Err(error), buf),
@@ -241,10 +241,6 @@ impl PosixDisk {
         }
         self.sync(file).await
     }
-}
-
-fn check_aligned(file: &FileHandle, offset: u64) {
-    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path());
 }
 
 #[cfg(test)]

@@ -224,7 +224,7 @@ impl Disk for UringDisk {
     }
 
     async fn read_at(&self, file: &FileHandle, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
-        check_aligned(file, offset);
+        file.check_aligned(offset);
         let file = &match file.descriptor() {
             Ok(Descriptor { file, is_excess: false }) => file,
             // Reads in flight hold all cached descriptors. A blocking read needs only one more, and cannot deadlock
@@ -251,7 +251,7 @@ impl Disk for UringDisk {
     }
 
     async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        check_aligned(file, offset);
+        file.check_aligned(offset);
         let file = &match file.file() {
             Ok(file) => file,
             Err(error) => return (Err(error), buf),
@@ -265,7 +265,7 @@ impl Disk for UringDisk {
     }
 
     async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        check_aligned(file, offset);
+        file.check_aligned(offset);
         let file = &match file.file() {
             Ok(file) => file,
             Err(error) => return (Err(error), buf),
@@ -379,10 +379,6 @@ fn fd(file: &OpenFile) -> types::Fd {
 
 fn is_retryable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN))
-}
-
-fn check_aligned(file: &FileHandle, offset: u64) {
-    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path());
 }
 
 #[cfg(test)]
