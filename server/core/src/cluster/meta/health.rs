@@ -190,8 +190,9 @@ impl Reports {
     pub fn follow(&mut self, map: &ClusterMap, now: Now) {
         self.timeout_ns = MISSED_REPORTS_MAX * report_interval_ns(map);
         self.nodes.retain(|&node, _| map.node(node).is_some());
-        self.stores.retain(|store, _| map.node(store.node).is_some() && !map.is_expelled(store.node));
-        self.settled_replicas.retain(|store, _| map.node(store.node).is_some() && !map.is_expelled(store.node));
+        let is_member = |node| map.node(node).is_some() && !map.is_expelled(node);
+        self.stores.retain(|store, _| is_member(store.node));
+        self.settled_replicas.retain(|store, _| is_member(store.node));
         self.has_news = true;
         self.sizes.recount(map);
         self.room.follow(map);
