@@ -59,8 +59,7 @@ impl BackgroundHandler<'_> {
         if let Some(error) = &self.env.failed {
             return AdminReply::Refused(format!("the store has failed ({error}); restart its node"));
         }
-        let bytes = self.shards.trees().map(|state| state.tree.levels().table_bytes()).sum::<u64>()
-            + self.wal.storage.stats().bytes;
+        let bytes = self.shards.table_bytes() + self.wal.storage.stats().bytes;
         let known = self.background.manual.requests.iter().find(|request| request.0 == id).map(|request| request.1);
         if known.is_none() {
             self.start_manual_compaction(id, bytes);

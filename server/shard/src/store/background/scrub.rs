@@ -72,7 +72,7 @@ impl BackgroundHandler<'_> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
         let config = &self.env.config;
-        let table_bytes = self.shards.trees().map(|state| state.tree.levels().table_bytes()).sum();
+        let table_bytes = self.shards.table_bytes();
         let rate = bytes_per_s(config.limits.scrub_bytes_per_s, config.profile.stores, table_bytes);
         self.background.scrub.refill(now, rate, self.shards.trees().map(|state| state.key()));
         self.continue_scrub();

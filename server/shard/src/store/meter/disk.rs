@@ -11,6 +11,7 @@ pub(crate) use self::leftovers::Leftovers;
 use crate::store::Store;
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
+use crate::store::shard_state::Shards;
 use ringkv_storage::disk::Disk;
 use ringkv_wire::ids::Now;
 use ringkv_wire::store_status::{Cause, DiskItem, DiskUse};
@@ -66,13 +67,20 @@ impl DiskMeter {
     }
 }
 
+impl Shards {
+    /// Returns the total size of the tables of all trees.
+    pub(crate) fn table_bytes(&self) -> u64 {
+        self.trees().map(|state| state.tree.levels().table_bytes()).sum()
+    }
+}
+
 impl Store {
     /// Returns the store's items, or `None` if the file system does not tell its size.
     pub(super) fn disk_use(&self) -> Option<DiskUse> {
         let mut disk = self.wal.disk_use(&self.env)?;
         let engine = self.env.engine.stats();
         let leftovers = self.meter.disk.leftovers.unwrap_or_default();
-        let hosted_bytes = self.shards.trees().map(|state| state.tree.levels().table_bytes()).sum();
+        let hosted_bytes = self.shards.table_bytes();
         trees::add(&self.shards, &self.env.map, &mut disk);
         disk.add(DiskItem::DroppedData, engine.table_bytes.saturating_sub(hosted_bytes));
         disk.add(DiskItem::Metadata, engine.manifest_bytes);
