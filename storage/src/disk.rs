@@ -102,13 +102,6 @@ pub trait Disk: Clone + 'static {
     }
     /// Removes a file. Handles that are open for writing can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
-    /// Like [`Disk::remove`], but a missing file is not an error.
-    async fn remove_if_exists(&self, path: &str) -> Result<(), DiskError> {
-        match self.remove(path).await {
-            Err(DiskError::NotFound { .. }) => Ok(()),
-            removed => removed,
-        }
-    }
     /// Removes an empty directory. The removal is durable after [`Disk::sync_dir`] on the parent.
     async fn remove_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Returns the names in a directory, sorted, without `.` and `..`.
@@ -133,6 +126,14 @@ pub trait Disk: Clone + 'static {
     /// Returns how many files a flush or compaction may keep open to run faster, beyond the one that it writes.
     fn extra_files_max(&self) -> usize {
         usize::MAX
+    }
+}
+
+/// Like [`Disk::remove`], but a missing file is not an error.
+pub async fn remove_if_exists<D: Disk>(disk: &D, path: &str) -> Result<(), DiskError> {
+    match disk.remove(path).await {
+        Err(DiskError::NotFound { .. }) => Ok(()),
+        removed => removed,
     }
 }
 

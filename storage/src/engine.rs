@@ -12,7 +12,7 @@ pub(crate) mod table_factory;
 use crate::cache::BlockCache;
 use crate::compaction::activity::Load;
 use crate::compaction::picker::CompactionOptions;
-use crate::disk::Disk;
+use crate::disk::{Disk, remove_if_exists};
 use crate::error::{DiskError, StorageError};
 use crate::limits::LAST_LEVEL;
 use crate::manifest::{Manifest, join};
@@ -557,7 +557,7 @@ impl<D: Disk> EngineState<D> {
         }
         let paths = self.context.obsolete.take();
         for path in paths {
-            if self.disk.remove_if_exists(&path).await.is_err() {
+            if remove_if_exists(&self.disk, &path).await.is_err() {
                 self.context.obsolete.push(path);
             }
         }

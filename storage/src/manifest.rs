@@ -13,7 +13,7 @@ mod sector;
 pub use inspect::read_trees;
 pub use record::{Bounds, FlushPoint, TableEntry, TreeRecord};
 
-use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
+use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode, remove_if_exists};
 use crate::error::{DiskError, StorageError, corruption};
 use crate::util::async_mutex::{AsyncMutex, AsyncMutexGuard, LockFuture};
 use current::Current;
@@ -302,7 +302,7 @@ impl<D: Disk> Inner<D> {
     /// Removes the files of a manifest that `CURRENT` does not name. A failed removal is retried by the next rewrite.
     async fn remove(&self, number: u64) {
         for path in [self.manifest_path(number), self.temp_current_path(number)] {
-            if self.disk.remove_if_exists(&path).await.is_err() {
+            if remove_if_exists(&self.disk, &path).await.is_err() {
                 self.state.borrow_mut().files.push(number);
             }
         }

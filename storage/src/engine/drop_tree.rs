@@ -1,6 +1,6 @@
 //! Removes a whole tree from the engine, when its replica leaves the store (FORMAT.md §3.3).
 
-use crate::disk::Disk;
+use crate::disk::{Disk, remove_if_exists};
 use crate::engine::{Engine, EngineState};
 use crate::error::{DiskError, StorageError};
 use ringkv_wire::ids::ShardId;
@@ -50,7 +50,7 @@ impl<D: Disk> EngineState<D> {
     /// Deletes the files of the tables that the manifest lists for `shard`.
     async fn remove_table_files(&self, shard: ShardId) -> Result<(), DiskError> {
         for table in self.manifest.trees().remove(&shard).unwrap_or_default().tables {
-            self.disk.remove_if_exists(&self.table_path(table.file.number)).await?;
+            remove_if_exists(&self.disk, &self.table_path(table.file.number)).await?;
         }
         // A journaling file system reuses the blocks only after the removal is durable.
         self.disk.sync_dir(&self.tables_dir).await

@@ -10,7 +10,7 @@ use super::segment::sector::Seed;
 use super::segment::{self, SegmentFile};
 use super::writer::{QueuedRecord, State};
 use super::{Wal, WalStats};
-use crate::disk::{ALIGN, Disk, OpenMode};
+use crate::disk::{ALIGN, Disk, OpenMode, remove_if_exists};
 use crate::error::{DiskError, StorageError};
 use ringkv_wire::ids::ShardId;
 use std::borrow;
@@ -284,7 +284,7 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
 async fn remove_leftovers<D: Disk>(wal: &Wal<D>) -> Result<(), DiskError> {
     let paths = wal.shared.retired.borrow().leftovers.clone();
     for path in paths {
-        wal.shared.disk.remove_if_exists(&path).await?;
+        remove_if_exists(&wal.shared.disk, &path).await?;
         wal.shared.retired.borrow_mut().leftovers.remove(0);
     }
     Ok(())

@@ -12,7 +12,7 @@ use crate::store::wal::WalState;
 use crate::store::wal::split_space::SplitClaim;
 use ringkv_core::eventual::DiskRoom;
 use ringkv_core::space::{Level, Space, Watermark, default_reserve_bytes};
-use ringkv_storage::disk::{ALIGN, Disk, OpenMode};
+use ringkv_storage::disk::{ALIGN, Disk, OpenMode, remove_if_exists};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Now, ShardId};
@@ -335,7 +335,7 @@ impl WalState {
 /// Grows a ballast file to at least `bytes`, or deletes it if that is 0. Returns its size.
 async fn set_ballast(disk: &StoreDisk, path: &str, bytes: u64) -> Result<u64, DiskError> {
     if bytes == 0 {
-        disk.remove_if_exists(path).await?;
+        remove_if_exists(disk, path).await?;
         return Ok(0);
     }
     let file = match disk.open(path, OpenMode::Write).await {

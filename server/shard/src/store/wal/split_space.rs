@@ -7,7 +7,7 @@
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::wal::{WalState, ballast_paths};
-use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::{Disk, remove_if_exists};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::ids::Now;
 
@@ -72,7 +72,7 @@ impl WalState {
             space.split.wal_paused_until_ns = now.boot_ns + WAL_PAUSE_NS;
         }
         env.spawn(async move {
-            let is_gone = disk.remove_if_exists(&path).await.is_ok();
+            let is_gone = remove_if_exists(&disk, &path).await.is_ok();
             TaskResult::BallastChanged { bytes: is_gone.then_some(0) }
         });
     }
