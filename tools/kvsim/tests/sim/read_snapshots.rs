@@ -2,11 +2,11 @@
 
 use crate::canaries::api::queries::IgnoresExpiredHolds;
 use crate::harness::{CALL_MS, Harness, KEYS, MS, SHARD, Setup};
-use kvsim::faults::lasting::LastingFault;
+use kvsim::faults::lasting::{Direction, LastingFault};
 use kvsim::workload::snapshot::{LEASE, SnapshotReader};
 use kvsim::workload::stale_read_probe::key_per_shard;
 use kvsim::world::flaw::{always, flawed_runner};
-use kvsim::world::net::EventSink;
+use kvsim::world::net::{EventSink, PacketFilter};
 use kvsim::world::rng::{SimRng, Stream};
 use ringkv_session::scan::ScanSpec;
 use ringkv_session::snapshot::{PinLevel, RENEW_INTERVAL, SnapshotFailure, SnapshotHandle};
@@ -368,6 +368,28 @@ fn failed_probe_pauses_no_write_and_abandoned_pins_give_way() {
     assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Snapshot)), Ok(KEYS));
     assert!(harness.counter("pins_evicted") > 0);
     harness.check_history();
+}
+
+/// Bug: a leader that could not commit passed the probe, so the holds of all other shards lasted 4 s.
+#[test]
+fn leader_that_cannot_commit_fails_the_probe() {
+    let lost_appends = LastingFault::Filter(Direction::In, PacketFilter::Above(1_400));
+    // A hung disk shows without a write, but small entries pass the filter.
+    for (fault, needs_write) in [(LastingFault::HungDisk, false), (lost_appends, true)] {
+        let harness = Setup { nodes: 5, ..setup(1) }.start();
+        let cluster = &harness.cluster;
+        let leader = harness.leader(SHARD);
+        for n in (0..5).filter(|&n| n != leader && harness.shard_view(n, SHARD).is_some()) {
+            harness.spawn(fault.inject(cluster.clone(), n, cluster.exec.now_ns() + 300_000 * MS));
+        }
+        harness.sleep(1);
+        assert!(!needs_write || !harness.put_with_timeout("k0", 3_000, 500));
+        harness.sleep(15_000);
+        assert_eq!(harness.leader(SHARD), leader, "{fault:?}");
+        let failure = harness.pin_failure(PinLevel::Snapshot);
+        assert!(failure.in_probe, "{fault:?}: {failure:?}");
+        assert_eq!(harness.counter("holds"), 0, "{fault:?}");
+    }
 }
 
 #[test]

@@ -30,7 +30,8 @@ fn lease_ns(env: &Env) -> u64 {
     hold_ms(env.map.shards.len()) * 1_000_000
 }
 
-fn credit_ns_max(env: &Env) -> u64 {
+/// Returns the longest time for which one hold can pause a shard of this store, ns.
+pub(super) fn credit_ns_max(env: &Env) -> u64 {
     CREDIT_MAX.ns(env.commit_time) + lease_ns(env)
 }
 

@@ -3,6 +3,7 @@
 //! A step acts when it arrives, may then wait for ReadIndex or for its entry, and is answered from the store's pins.
 //! The session retries a step that gets a [`Status`]. A [`Refusal`] ends the client's round.
 
+use crate::store::consensus::requests::hold::credit_ns_max;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::transactions::Waiting;
 use crate::store::handlers::QueryHandler;
@@ -139,10 +140,13 @@ impl QueryHandler<'_> {
         let has_credit = self.shards[slot].replica.leader_timers.hold_budget.allows(now, request.tenant, self.env);
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
-        if !replica.raft.is_log_time_current(now) {
+        let view = &replica.group.view;
+        // ReadIndex needs neither disks nor large packets. If the cut cannot commit, all other shards pause in vain.
+        let cannot_commit = view.is_commit_stalled || view.delays.sync_ns > credit_ns_max(self.env);
+        if !replica.raft.is_log_time_current(now) || (cannot_commit && !view.lacks_space) {
             return Err(Status::Busy);
         }
-        let refusal = if self.wal.lacks_space(self.env) || replica.group.view.lacks_space {
+        let refusal = if self.wal.lacks_space(self.env) || view.lacks_space {
             Some(Refusal::NoSpace)
         } else if self.consensus.holds.id_of(shard).is_some() || !has_credit {
             Some(Refusal::HeldRecently)
