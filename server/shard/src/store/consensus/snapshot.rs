@@ -91,11 +91,6 @@ impl SnapshotTransfers {
         self.next_tick_ns = self.next_tick_ns.min(boot_ns);
     }
 
-    pub(crate) fn on_link_up(&mut self, now: Now, to: StoreId) {
-        let to_store = self.outgoing.iter_mut().filter(|((_, peer), _)| peer.store == to);
-        to_store.for_each(|(_, outgoing)| outgoing.on_link_up(now));
-    }
-
     /// Drops what a replica keeps for another round of a transfer that has ended.
     pub(crate) fn forget_ended(&mut self, key: ReplicaKey) {
         self.outgoing.retain(|(from, _), outgoing| *from != key || !outgoing.is_idle());

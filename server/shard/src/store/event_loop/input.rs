@@ -151,7 +151,6 @@ impl Store {
         while !self.integrity.lineage.is_starting()
             && let Some((peer, epoch)) = self.net.links.establish_next()
         {
-            self.snapshots.on_link_up(now, peer);
             self.eventual().pull_soon(now, Some(peer));
             self.cluster().on_greeted(peer, epoch);
             self.cluster.wake();

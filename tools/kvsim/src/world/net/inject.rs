@@ -164,6 +164,18 @@ impl Net {
         self.run_after(delay_ns, move |net| net.abort(id, 1 - side));
     }
 
+    /// Resets the peer connections of the kind `link` that `from` has dialed to `to`. The bytes in flight are lost.
+    pub fn reset_link(&self, from: Machine, to: Machine, link: ringkv_wire::hello::Link) {
+        let is_selected = |conn: &super::conn::Conn| {
+            let machines = conn.ends.each_ref().map(|end| end.as_ref().map(|end| end.machine));
+            conn.hello.link == link && machines == [Some(from), Some(to)]
+        };
+        let ids = Vec::from_iter(self.0.state.borrow().conns.iter().filter(|it| is_selected(it.1)).map(|it| *it.0));
+        for id in ids {
+            (0..2).for_each(|side| self.abort(id, side));
+        }
+    }
+
     /// Makes the present connections of `machine` send nothing for `ns`, without a user timeout. `sides` selects their
     /// ends: 0 has dialed, and 1 has accepted.
     pub fn postpone(&self, machine: Machine, sides: &[usize], ns: u64) {

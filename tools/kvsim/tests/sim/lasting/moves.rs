@@ -5,7 +5,7 @@ use super::{failed_puts, inject, problems, setup};
 use crate::harness::eventual::{NAME, blind_put};
 use crate::harness::{Harness, SHARD, Setup};
 use kvsim::faults::lasting::{Direction, LastingFault};
-use kvsim::world::net::PacketFilter;
+use kvsim::world::net::{LateDelivery, PacketFilter};
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::eventual::log::Phase;
@@ -241,6 +241,31 @@ fn follower_takes_the_snapshot_of_a_new_leader_instead_of_a_slow_one() {
     harness.wait_until("another replica leads", || harness.leader(SHARD) != leader);
     assert!(harness.put_with_timeout("k0", 30_000, 8_000));
     assert!(harness.counter("snapshots_interrupted") > 0);
+}
+
+/// Bug: only a reconnect of the sender's own link repeated an offer, so the round lasted until its timeout of 10 s.
+#[test]
+fn lost_end_of_a_transfer_does_not_delay_the_next_one() {
+    const INSTALLED: &[u8] = &[5, 0, 0, 0, 0, 0, 0, 1];
+    let harness = uncompressed(3).start();
+    let cluster = &harness.cluster;
+    let leader = harness.leader(SHARD);
+    let follower = harness.follower();
+    let [from, to] = [follower, leader].map(|n| cluster.nodes[n].machine);
+    cluster.kill(follower, false);
+    (0..2).for_each(|_| harness.fill(60_000));
+    cluster.start(follower);
+    assert!(harness.run_until(10_000, || harness.counter("snapshot_bytes_received") > 0));
+    cluster.net.deliver_next_late(from, to, Some(LateDelivery { from_bytes: INSTALLED, until_ns: u64::MAX / 2 }));
+    // The log moves past the snapshot while the follower takes no appends.
+    cluster.net.set_filter(to, from, Some(PacketFilter::Of(Link::Append)));
+    assert!(harness.run_until(10_000, || harness.counter("snapshots_installed") == 1));
+    harness.sleep(10);
+    cluster.net.reset_link(from, to, Link::Bulk);
+    (0..2).for_each(|_| harness.fill(60_000));
+    cluster.net.set_filter(to, from, None);
+    assert!(harness.run_until(4_000, || harness.counter("snapshots_installed") > 1));
+    assert_eq!(harness.leader(SHARD), leader);
 }
 
 fn pause(paused: bool) -> Command {

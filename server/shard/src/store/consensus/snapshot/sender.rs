@@ -67,7 +67,7 @@ struct Offer {
     tables: TableSet<StoreDisk>,
     /// The encoded offer.
     message: Vec<u8>,
-    /// Time at which to send the offer again, or `None` once the peer has fetched.
+    /// Time at which to send the offer again, or `None` while the peer fetches.
     resend_ns: Option<u64>,
     heard_ns: u64,
     /// Table and offset of the chunks that are being read.
@@ -86,13 +86,6 @@ impl Outgoing {
 
     pub(super) fn is_preparing(&self) -> bool {
         matches!(self.phase, Phase::Preparing { .. })
-    }
-
-    /// Sends the offer again after a reconnect, because the peer may have restarted and lost it.
-    pub(super) fn on_link_up(&mut self, now: Now) {
-        if let Phase::Offered(offer) = &mut self.phase {
-            offer.resend_ns = Some(now.boot_ns + REOFFER_NS);
-        }
     }
 }
 
@@ -216,7 +209,8 @@ impl SnapshotHandler<'_> {
                 self.end_round(now, slot, route, 0);
             }
             (Phase::Offered(offer), _) => {
-                if offer.resend_ns.is_some_and(|resend_ns| now.boot_ns >= resend_ns) {
+                // A peer that has stopped fetching may have restarted, or its last message may be lost.
+                if now.boot_ns >= offer.resend_ns.unwrap_or(offer.heard_ns + 2 * REOFFER_NS) {
                     offer.resend_ns = Some(now.boot_ns + REOFFER_NS);
                     self.net.links.send_snapshot(route.1.store, &offer.message);
                 }
