@@ -174,7 +174,7 @@ use_test_programs() {
 install_clients() {
     [ -d target/peers/node_modules/rate-limiter-flexible ] || install_peers node_modules \
         npm install --no-audit --no-fund --ignore-scripts --prefix "$out" \
-        ioredis@5 connect-redis@9 redis@5 express-session@1 rate-limiter-flexible@11 playwright-core@1 &
+        ioredis@6 connect-redis@11 redis@6 express-session@1 rate-limiter-flexible@11 playwright-core@1 &
     [ -d target/peers/python/flask_limiter ] || install_peers python \
         /usr/bin/python3 -m pip install --only-binary :all: --no-compile --target "$out/python" \
         'django>=4.2,<6' 'flask-session>=0.8,<0.9' 'redis>=5,<9' 'django-redis>=6,<8' 'flask-limiter>=4,<5' &

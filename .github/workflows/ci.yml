@@ -45,7 +45,7 @@ jobs:
     # The scripts install Debian's packages. The tests need io_uring, namespaces and loop devices, and an init process
     # that reaps orphans.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     env:
       # The runners lack cgroup version 1, and their containers cannot pass a controller of version 2 to a child.
@@ -56,12 +56,14 @@ jobs:
           persist-credentials: false
           # The upgrades build the previous release from the history. A depth of 0 fetches all of it.
           fetch-depth: ${{ startsWith(matrix.script, 'long') && '0' || '1' }}
-      - name: Install the toolchain and Node.js
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - name: Install the toolchain
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup toolchain install
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends nodejs npm
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -120,7 +122,7 @@ jobs:
         os: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

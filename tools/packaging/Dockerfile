@@ -1,7 +1,7 @@
 # An image with kvnode, kvctl and kvproxy. Build it from the repository's root:
 #   docker build -f tools/packaging/Dockerfile -t ringkv:0.4.0 .
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \

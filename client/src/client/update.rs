@@ -127,7 +127,7 @@ impl<M: Mode> Client<M> {
         // While others take turns, an attempt without one would fail.
         let (old, has_waiters) =
             join(self.read(&key, attempts.options()), turn.is_busy(&key, attempts.limit.left())).await;
-        let mut first_read = Some(old?).filter(|_| !has_waiters);
+        let mut first_read = (!has_waiters).then_some(old?);
         let result = loop {
             let old = match first_read.take() {
                 Some(old) => old,

@@ -69,7 +69,7 @@ impl Tenant {
 #[derive(Clone, Debug)]
 pub struct Shares<K = Tenant> {
     /// Sorted by owner, and without an owner that holds nothing.
-    held: SmallVec<[(K, usize); 2]>,
+    held: SmallVec<(K, usize), 2>,
     total: usize,
 }
 

@@ -19,12 +19,8 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Allocations of at least this size get a mapping.
 const MAPPED_BYTES_MIN: usize = 4 << 20;
-/// The alignment that every block of mimalloc has. Its calls with an explicit alignment cost three times as much.
-const WORD_BYTES: usize = size_of::<usize>();
 /// The alignment that every mapping has.
 const PAGE_BYTES: usize = 4096;
-/// The value of `mi_option_purge_delay` in `mimalloc.h`. The bindings have no constant for it.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// One day, in ms. Turning purging off would also turn off the purge on request.
 const PURGE_DELAY_MS: std::ffi::c_long = 86_400_000;
 
@@ -34,7 +30,7 @@ const PURGE_DELAY_MS: std::ffi::c_long = 86_400_000;
 /// No other thread may use the allocator during the call.
 pub unsafe fn defer_purge() {
     // SAFETY: the call sets a global option, and the caller guarantees that no other thread reads it concurrently.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
+    unsafe { libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_purge_delay, PURGE_DELAY_MS) };
 }
 
 struct Allocator;
@@ -64,13 +60,7 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's guarantees are passed on.
-        unsafe {
-            match () {
-                _ if is_mapped(layout) => map(layout.size()),
-                _ if layout.align() <= WORD_BYTES => libmimalloc_sys::mi_malloc(layout.size()).cast(),
-                _ => MiMalloc.alloc(layout),
-            }
-        }
+        if is_mapped(layout) { map(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } }
     }
 
     #[inline]
@@ -130,13 +120,10 @@ mod tests {
         faults() - before
     }
 
-    /// Fails if a new mimalloc version renumbers its options. `kvbench` hard-codes the same option number.
     #[test]
     fn freed_memory_is_reused_until_it_is_purged_and_mappings_keep_their_contents() {
         // SAFETY: this is the only test in the binary, and the harness thread only waits for it.
         unsafe { defer_purge() };
-        // SAFETY: reading an option has no preconditions.
-        assert_eq!(unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }, PURGE_DELAY_MS);
         let first = page_faults_in_burst();
         let second = page_faults_in_burst();
         kvnode::memory::purge_allocator();

@@ -235,7 +235,7 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
     let cluster = args.redis.is_empty().then(|| Target::choose(&args.cluster)).transpose()?;
     // Only the tokens of a secured cluster can authenticate clients.
     let has_tokens = cluster.as_ref().is_some_and(|cluster| cluster.credential.is_some());
-    let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens || args.allow_anonymous);
+    let unprotected = (args.tls_dir.is_none() || !has_tokens || args.allow_anonymous).then_some(args.listen);
     for address in [unprotected, args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;
         ensure!(

@@ -101,8 +101,8 @@ impl<D: Disk> TableFactory<D> {
 /// manifest ids from table ids.
 pub(crate) fn id_rng(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
     let mut bytes = [0; 32];
-    for (to, word) in bytes.chunks_exact_mut(8).zip([seed, number, stream, 0]) {
-        to.copy_from_slice(&word.to_le_bytes());
+    for (to, word) in bytes.as_chunks_mut().0.iter_mut().zip([seed, number, stream, 0]) {
+        *to = word.to_le_bytes();
     }
     ChaCha12Rng::from_seed(bytes)
 }

@@ -54,7 +54,7 @@ pub(super) fn pack(seed: u32, number: u64, index: u32, payload: &[u8], out: &mut
     assert!(out.len().is_multiple_of(SECTOR_BYTES), "the buffer must be a multiple of the sector size");
     assert!(payload.len() <= out.len() / SECTOR_BYTES * PAYLOAD_BYTES, "the payload must fit in the buffer");
     let mut parts = payload.chunks(PAYLOAD_BYTES);
-    for (at, to) in (index..).zip(out.chunks_exact_mut(SECTOR_BYTES)) {
+    for (at, to) in (index..).zip(out.as_chunks_mut::<SECTOR_BYTES>().0) {
         let mut layout =
             Layout { payload: [0; PAYLOAD_BYTES], number: U64::new(number), index: U32::new(at), crc: U32::new(0) };
         let part = parts.next().unwrap_or_default();

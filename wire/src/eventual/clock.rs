@@ -28,19 +28,19 @@ pub struct Dot {
 /// assert!(clock.covers(dot(1, 4)) && !clock.covers(dot(2, 4)) && !clock.covers(dot(3, 1)));
 /// ```
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct VersionVector(SmallVec<[Dot; 2]>);
+pub struct VersionVector(SmallVec<Dot, 2>);
 
 impl Clone for VersionVector {
     #[inline]
     fn clone(&self) -> VersionVector {
         // The derived method would copy the dots one by one.
-        VersionVector(SmallVec::from_slice(&self.0))
+        VersionVector(SmallVec::from(self.0.as_slice()))
     }
 }
 
 impl VersionVector {
     /// The vector that covers nothing.
-    pub const EMPTY: VersionVector = VersionVector(SmallVec::new_const());
+    pub const EMPTY: VersionVector = VersionVector(SmallVec::new());
 
     /// Returns the highest dot of each actor, sorted by actor.
     pub fn dots(&self) -> &[Dot] {
@@ -100,7 +100,7 @@ impl VersionVector {
     /// # Errors
     /// Fails on truncated input, a counter of 0, or actors that are not in ascending order.
     pub fn decode(r: &mut Reader) -> Result<VersionVector, WireError> {
-        let mut dots = SmallVec::<[Dot; 2]>::new();
+        let mut dots = SmallVec::<Dot, 2>::new();
         for _ in 0..varint::get_count(r, ("actors", usize::MAX))? {
             dots.push(Dot::decode(r)?);
         }

@@ -130,7 +130,7 @@ pub struct Object {
     /// Covers every write that the object reflects, including deletes and the dots of all items.
     pub clock: VersionVector,
     /// The items, sorted by dot. Most objects have one, which then needs no allocation.
-    pub items: SmallVec<[Item; 1]>,
+    pub items: SmallVec<Item, 1>,
     /// The recent cancellations, in ascending order.
     pub markers: Vec<Marker>,
 }
@@ -275,7 +275,7 @@ impl Object {
         let limit = (r.remaining() / ITEM_BYTES_MIN).min(*items_left);
         let count = varint::get_count(&mut r, ("items", limit))?;
         *items_left -= count;
-        let mut items = SmallVec::<[Item; 1]>::with_capacity(count);
+        let mut items = SmallVec::<Item, 1>::with_capacity(count);
         for _ in 0..count {
             items.push(Item::decode(&mut r, resolve, &clock)?);
         }

@@ -13,7 +13,7 @@ const GROUP_DONE_MAX: usize = 256;
 #[derive(Debug)]
 struct Group {
     deadline_ns: u64,
-    calls: SmallVec<[u64; 2]>,
+    calls: SmallVec<u64, 2>,
     /// The number of entries in `calls` that are still pending.
     remaining: usize,
 }
@@ -74,7 +74,7 @@ impl Deadlines {
     }
 
     /// Removes the earliest group if it is due, and returns its calls. Some of them may have ended.
-    pub fn pop_due(&mut self, now_ns: u64) -> Option<SmallVec<[u64; 2]>> {
+    pub fn pop_due(&mut self, now_ns: u64) -> Option<SmallVec<u64, 2>> {
         let due = self.group_by_deadline.first_entry().filter(|first| *first.key() <= now_ns)?;
         Some(self.groups.remove(due.remove())?.calls)
     }

@@ -21,7 +21,7 @@ use ringkv_wire::msg::client::{ReadLevel, WriteResult, value_at};
 use ringkv_wire::prefetch::prefetch_ahead;
 use ringkv_wire::status::{Outcome, Status};
 use ringkv_wire::value::Value;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 /// Sentinel for an unknown shard. No pool has enough shards to use this ID.
 const NO_SHARD: ShardId = ShardId(u32::MAX);
@@ -106,7 +106,7 @@ pub(crate) enum Payload {
     /// The keys of a strong read, or the key of an eventual get in its compact form.
     Read(KeyspaceId, Keys, ReadLevel),
     /// The operations of a write. A single operation is stored inline.
-    Write(SmallVec<[Operation; 1]>),
+    Write(SmallVec<Operation, 1>),
     /// The one operation of a call to an eventual keyspace.
     Eventual(Box<EventualCall>),
     /// A query, or a map, stats or status call. It is tracked as if it had one key.
@@ -120,7 +120,7 @@ struct CallState {
     /// The completion for the caller, filled in key by key.
     results: Completion,
     /// One entry per key, or `None` once the key has its result.
-    progress: SmallVec<[Option<KeyProgress>; 1]>,
+    progress: SmallVec<Option<KeyProgress>, 1>,
     remaining: usize,
     /// The call's share of `CallTable::pending_bytes`.
     bytes: usize,
@@ -214,7 +214,7 @@ impl CallTable {
             Payload::Eventual(_) | Payload::Other => 1,
         };
         let first = Some(KeyProgress::new(cause));
-        let progress = if keys == 1 { SmallVec::from_buf([first]) } else { smallvec![first; keys] };
+        let progress = if keys == 1 { SmallVec::inline([first]) } else { smallvec::from_elem(first, keys) };
         let deadline_group = self.deadlines.group_for(times.deadline_ns);
         let state = || CallState { times, payload, results, progress, remaining: keys, bytes, deadline_group };
         let id = self.table.insert_with(state);
@@ -241,7 +241,7 @@ impl CallTable {
             times,
             payload: Payload::Read(keyspace, key.into(), level),
             results: Completion::Get(Ok(None)),
-            progress: SmallVec::from_buf([Some(KeyProgress { shard, ..KeyProgress::new(Cause::NotSent) })]),
+            progress: SmallVec::inline([Some(KeyProgress { shard, ..KeyProgress::new(Cause::NotSent) })]),
             remaining: 1,
             bytes,
             deadline_group,

@@ -173,7 +173,7 @@ fn outdated_hint_does_not_keep_the_session_from_the_leader() {
         w.poll();
         let reaches_leader = (0..3).any(|_| {
             let request = w.request_after_ms(200);
-            w.reject(&request, Status::NotLeader, Some(former).filter(|_| request.store == outdated));
+            w.reject(&request, Status::NotLeader, (request.store == outdated).then_some(former));
             w.poll();
             request.store == leader
         });

@@ -42,7 +42,7 @@ pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) ->
     if ours.resolve != incoming.resolve {
         return (local.cloned(), 0);
     }
-    let mut items = smallvec::SmallVec::<[Item; 1]>::with_capacity(ours.items.len().max(incoming.items.len()));
+    let mut items = smallvec::SmallVec::<Item, 1>::with_capacity(ours.items.len().max(incoming.items.len()));
     let mut dropped = 0;
     for item in &ours.items {
         match incoming.items.binary_search_by_key(&item.dot, |theirs| theirs.dot) {

@@ -97,8 +97,8 @@ impl Precedence {
 
 /// Returns the `items` above `timestamp` that an attempt leaves in place, the newest first: at least `count_min`, and
 /// all that are later by more than the clock skew. Any of the newer ones may be a late attempt that gets cancelled.
-fn to_keep<'a>(items: impl Iterator<Item = &'a Item>, timestamp: u64, count_min: usize) -> SmallVec<[&'a Item; 4]> {
-    let mut later: SmallVec<[&Item; 4]> = items.filter(|item| item.timestamp > timestamp).collect();
+fn to_keep<'a>(items: impl Iterator<Item = &'a Item>, timestamp: u64, count_min: usize) -> SmallVec<&'a Item, 4> {
+    let mut later: SmallVec<&Item, 4> = items.filter(|item| item.timestamp > timestamp).collect();
     later.sort_by_key(|item| Reverse((item.timestamp, item.dot)));
     let beyond_skew = later.partition_point(|item| ms_of(item.timestamp) > ms_of(timestamp) + CLOCK_SKEW_MS_MAX);
     later.truncate(beyond_skew.max(count_min));

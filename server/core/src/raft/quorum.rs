@@ -48,7 +48,7 @@ pub(crate) fn quorum_value(config: &Configuration, value: impl Fn(MemberId) -> u
         return 0;
     }
     let of = |set: &[MemberId]| {
-        let mut values: SmallVec<[u64; 8]> = set.iter().map(|&voter| value(voter)).collect();
+        let mut values: SmallVec<u64, 8> = set.iter().map(|&voter| value(voter)).collect();
         values.sort_unstable();
         values[(values.len() - 1) / 2]
     };

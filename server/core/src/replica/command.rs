@@ -175,7 +175,7 @@ fn run(step: &Step, old: Option<&Stored>, log_time_ms: u64) -> Result<(StepResul
 
 /// Formats `number` in decimal, with a single allocation.
 fn format_number(number: i64) -> Bytes {
-    let mut digits = SmallVec::<[u8; NUMBER_BYTES_MAX]>::new();
+    let mut digits = SmallVec::<u8, NUMBER_BYTES_MAX>::new();
     let mut rest = number.unsigned_abs();
     while rest > 0 || digits.is_empty() {
         digits.push(b'0' + (rest % 10) as u8);

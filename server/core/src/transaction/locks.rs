@@ -20,7 +20,7 @@ pub(super) const ENTRY_BYTES: usize = 192;
 pub(super) const RANGE_BYTES: usize = 4096;
 
 /// A list with one item per key of a part. Most parts have one key, which then needs no allocation.
-pub type PerKey<T> = SmallVec<[T; 1]>;
+pub type PerKey<T> = SmallVec<T, 1>;
 
 /// A place in the order of all keys: a keyspace, whether the place follows all its keys, and otherwise a key.
 type Point<'a> = (KeyspaceId, bool, &'a [u8]);
@@ -204,7 +204,7 @@ impl<O> Overlap<O> {
 }
 
 /// The owners of one key's locks, the exclusive ones first. The table keeps no empty list.
-type Owners<O> = SmallVec<[KeyOwner<O>; 1]>;
+type Owners<O> = SmallVec<KeyOwner<O>, 1>;
 
 /// An index of claims by key. The claims may conflict with each other.
 #[derive(Clone, Debug)]

@@ -81,7 +81,7 @@ pub(super) struct PreparedPart {
 #[derive(Clone, Debug)]
 pub(super) struct CommitRecord {
     home: Position,
-    pub writers: SmallVec<[Writer; 1]>,
+    pub writers: SmallVec<Writer, 1>,
 }
 
 /// The prepared parts and the commit records of one shard. They depend only on the applied entries.
@@ -207,7 +207,7 @@ impl TransactionState {
     /// Commits an attempt that `shard` coordinates. Returns the writes of that shard's own part.
     pub fn commit(&mut self, shard: ShardId, id: AttemptId, decision: &Decision) -> PreparedWrites {
         let own = decision.writers.iter().find(|it| it.shard == shard);
-        let writers = SmallVec::<[_; 1]>::from_iter(decision.writers.iter().copied().filter(|it| it.shard != shard));
+        let writers = SmallVec::<_, 1>::from_iter(decision.writers.iter().copied().filter(|it| it.shard != shard));
         // Only another shard that writes needs to learn of the commit. For one that reads, an abort is the same.
         if !writers.is_empty() {
             self.commits.insert(id, CommitRecord { home: decision.home, writers });

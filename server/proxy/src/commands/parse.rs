@@ -202,7 +202,7 @@ impl<'a> Options<'a> {
 }
 
 /// Returns the start of `word` in upper case. It is longer than any keyword if `word` is.
-fn keyword(word: &[u8]) -> smallvec::SmallVec<[u8; 8]> {
+fn keyword(word: &[u8]) -> smallvec::SmallVec<u8, 8> {
     word.iter().take(8).map(u8::to_ascii_uppercase).collect()
 }
 

@@ -15,7 +15,7 @@ pub struct Command<'b> {
     args: Args<'b>,
 }
 
-type Args<'b> = SmallVec<[&'b [u8]; 8]>;
+type Args<'b> = SmallVec<&'b [u8], 8>;
 
 impl<'b> Command<'b> {
     /// Returns the command name, in the case that the client used.

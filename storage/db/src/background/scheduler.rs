@@ -494,7 +494,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         self.bulk_load.observe_reads(&view.tables, now);
         let deferred = self.is_compaction_deferred(now);
         let runs = self.bulk_load.throttled_runs(self.tree.levels().run_count(), deferred);
-        let runs = Some(runs).filter(|_| needs_compaction && !deferred);
+        let runs = (needs_compaction && !deferred).then_some(runs);
         let delay = self.engine.threaded_delay_ns_per_byte(new_bytes, memtables, each_bytes, runs);
         core.write_delay_ns_per_byte.store(delay.to_bits(), Ordering::Relaxed);
         if new_bytes > 0 {

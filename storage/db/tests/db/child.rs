@@ -212,7 +212,7 @@ fn run_writers(dir: &Path, counters: &SharedCounters) {
             let db = &db;
             let trees = &trees;
             scope.spawn(move || {
-                for n in counters.get(acked_slot(writer)) + 1.. {
+                for n in counters.get(acked_slot(writer)) + 1..u64::MAX {
                     counters.set(started_slot(writer), n);
                     write(db, trees, writer, n, Durability::Buffered).unwrap();
                     counters.set(acked_slot(writer), n);
@@ -296,7 +296,7 @@ fn run_synced_writers(dir: &Path, counters: &SharedCounters) {
 }
 
 fn run_checkpoints(db: &Db, dir: &Path, counters: &SharedCounters) {
-    for number in counters.get(CHECKPOINT) + 1.. {
+    for number in counters.get(CHECKPOINT) + 1..u64::MAX {
         let min = counters.get(acked_slot(0));
         db.checkpoint(dir.join(format!("checkpoint-{number}"))).unwrap();
         // Reset the lower bound first, so that the two counters are consistent if the process dies in between.

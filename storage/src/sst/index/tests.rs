@@ -101,7 +101,7 @@ proptest! {
         let aids = block_on(SearchAids::new(&unaided));
         let aided = unaided.with_aids(&aids);
         let probes: Vec<_> = probes.into_iter().map(|probe| (1, probe)).collect();
-        for some in keys.chunks_exact(8).chain([&probes[..]]) {
+        for some in keys.chunks(8).chain([&probes[..]]) {
             let mut seeks: Vec<Seek<'_>> = some.iter().map(|key| aided.seek(tree_key(key)).unwrap()).collect();
             seeks.iter_mut().for_each(Seek::narrow);
             for (key, seek) in some.iter().zip(&seeks) {

@@ -33,8 +33,6 @@ use args::{Args, Command};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-/// `mi_option_purge_delay` from mimalloc.h. The Rust bindings have no constant for it.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The keyspace of a run that names none.
 const OWN_KEYSPACE: &str = "kvbench";
 /// The shortest time limit for creating it.
@@ -47,7 +45,7 @@ fn main() -> ExitCode {
     // Never return memory to the kernel: a purge stalls a worker for milliseconds, which would be measured as target
     // latency.
     // SAFETY: no other thread exists yet, so nothing reads the option concurrently.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
+    unsafe { libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_purge_delay, -1) };
     if help::is_summary_requested() {
         return output::print(help::SUMMARY).map_or(ExitCode::from(2), |()| ExitCode::SUCCESS);
     }

@@ -34,7 +34,7 @@ struct Caller<T> {
     target: T,
     id: CallerId,
     /// The keys of the current call.
-    key_numbers: SmallVec<[u64; 1]>,
+    key_numbers: SmallVec<u64, 1>,
     /// Number of values written while recording a history.
     writes: u64,
 }

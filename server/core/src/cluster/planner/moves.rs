@@ -99,8 +99,8 @@ fn lacks_space(target: &Target, shard: usize, by_room: &[usize]) -> bool {
 /// The remaining difference between a shard's replicas and its target.
 struct Diff<'a> {
     target: &'a Target<'a>,
-    staying: SmallVec<[Replica; 5]>,
-    leaving: SmallVec<[Replica; 5]>,
+    staying: SmallVec<Replica, 5>,
+    leaving: SmallVec<Replica, 5>,
     /// The nodes that still have to receive a replica.
     joining: Members,
     /// The nodes that the shard leaves for their disk space.

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use std::borrow::Cow;
 
 /// The indexes of the nodes that host one shard.
-pub type Members = SmallVec<[usize; 5]>;
+pub type Members = SmallVec<usize, 5>;
 
 /// The [`fullness`] of a node, which initial placement also uses.
 pub type Level = u64;
@@ -25,10 +25,10 @@ pub struct ShardTarget<'a> {
     /// The replicas after the move in progress.
     pub replicas: Cow<'a, [Replica]>,
     /// (node, store number) of each replica that may stay. Such a node can be a member without copying data.
-    pub intact: SmallVec<[(usize, u16); 3]>,
+    pub intact: SmallVec<(usize, u16), 3>,
     pub members: Members,
     /// The nodes that the shard leaves for their disk space.
-    pub evicted: SmallVec<[usize; 2]>,
+    pub evicted: SmallVec<usize, 2>,
     /// Whether the shard has the live quorum that a change of its replicas needs, and is not deferred.
     pub movable: bool,
     /// Whether the budget leaves the shard's required changes to a later plan.
@@ -263,7 +263,7 @@ impl<'a> Target<'a> {
         let shard = self.shards.len();
         let replicas = nodes.expected_replicas(input);
         let mut live_replicas = 0;
-        let mut intact = SmallVec::<[(usize, u16); 3]>::new();
+        let mut intact = SmallVec::<(usize, u16), 3>::new();
         for replica in replicas.iter() {
             let Some(node) = nodes.host(replica) else { continue };
             live_replicas += usize::from(nodes.list[node].is_up());

@@ -65,7 +65,7 @@ impl Stored {
 pub(super) struct Written {
     pub objects: Objects,
     /// The position of each key. A search of this short list rules out nearly all keys.
-    positions: smallvec::SmallVec<[u32; 32]>,
+    positions: smallvec::SmallVec<u32, 32>,
     pub packer: Packer,
 }
 

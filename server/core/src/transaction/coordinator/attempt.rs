@@ -121,7 +121,7 @@ impl Attempt {
 
     /// Tells each prepared shard that is not among the `writers` to discard its part.
     pub fn resolve<R>(&mut self, writers: &[Writer], out: &mut Output<R>) {
-        let mut writers = SmallVec::<[ShardId; 4]>::from_iter(writers.iter().map(|writer| writer.shard));
+        let mut writers = SmallVec::<ShardId, 4>::from_iter(writers.iter().map(|writer| writer.shard));
         writers.sort_unstable();
         for (share, progress) in self.plan.shares.iter().zip(&mut self.progress) {
             let was_prepared = std::mem::take(&mut progress.is_prepared);

@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 /// The positions that the conditions and the steps of one command have in the transaction.
 #[derive(Debug, Default)]
 struct Numbers {
-    conditions: SmallVec<[u16; 8]>,
-    steps: SmallVec<[u16; 8]>,
+    conditions: SmallVec<u16, 8>,
+    steps: SmallVec<u16, 8>,
 }
 
 /// One shard's part, with the positions of its items in the transaction.

@@ -113,7 +113,7 @@ fn scan_command(cluster: &Cluster) {
 }
 
 async fn largest_rows(cluster: &Cluster, client: &Client) {
-    let keys = [b'a', b'b', b'c'].map(|last| Bytes::from([&[b'L'; 65_534][..], &[last]].concat()));
+    let keys = b"abc".map(|last| Bytes::from([&[b'L'; 65_534][..], &[last]].concat()));
     let values = [1, 16 << 20, 2 << 20].map(|bytes| Bytes::from(vec![7; bytes]));
     for (key, value) in keys.iter().zip(&values) {
         client.put(key, value).await.unwrap();

@@ -90,7 +90,7 @@ fn lock(totals: &Mutex<Totals>) -> MutexGuard<'_, Totals> {
 }
 
 async fn run(client: Client, totals: Arc<Mutex<Totals>>) {
-    for round in 0u64.. {
+    for round in 0..u64::MAX {
         let key = format!("key{}", round % KEYS);
         let expected = round.checked_sub(KEYS).map(|earlier| earlier.to_string());
         let found = repeat(&totals, || client.get(key.clone()).into_future()).await;

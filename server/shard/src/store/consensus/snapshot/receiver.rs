@@ -242,7 +242,7 @@ impl SnapshotHandler<'_> {
         self.counters.snapshots_interrupted += 1;
         self.send_snapshot_aborted(key, incoming.from, incoming.snapshot);
         if let Some(slot) = self.shards.slot_of(key) {
-            let source = Some(incoming.from).filter(|_| incoming.received_bytes > 0);
+            let source = (incoming.received_bytes > 0).then_some(incoming.from);
             self.keep_tables(now, slot, Some(incoming.receiver), source, None);
         }
     }

@@ -16,7 +16,7 @@ use crate::suite::process::run_to_end;
 pub const INSTRUCTIONS: &str = "Instructions";
 pub const ALLOCATIONS: &str = "Allocations";
 /// The prefixes of mimalloc's entry points that allocate.
-const ALLOCATORS: [&str; 3] = ["mi_malloc", "mi_zalloc", "mi_realloc"];
+const ALLOCATORS: [&str; 5] = ["mi_malloc", "mi_wmalloc", "mi_zalloc", "mi_wzalloc", "mi_realloc"];
 const PROFILE_PREFIX: &str = "callgrind.";
 
 /// Makes the nodes of `cluster` start under callgrind.

@@ -87,7 +87,7 @@ impl Watches {
         if !self.ready.is_empty() {
             return 0;
         }
-        let delayed = Some(self.delayed_until_ns).filter(|_| !self.delayed.is_empty());
+        let delayed = (!self.delayed.is_empty()).then_some(self.delayed_until_ns);
         self.parked.values().map(Parked::next_deadline_ns).chain(delayed).min().unwrap_or(u64::MAX)
     }
 }
