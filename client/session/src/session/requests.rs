@@ -25,7 +25,8 @@ pub(crate) struct Request {
     pub sent_ns: u64,
     /// The bytes that the connection had received by then.
     pub received_bytes: u64,
-    deadline_ns: u64,
+    /// The attempt timeout. A request outlives it only while the driver does not poll.
+    pub deadline_ns: u64,
     bytes: usize,
     /// The index of the request in [`Conn::in_flight`].
     place: usize,

@@ -48,7 +48,9 @@ impl Eventual {
         }
         if let Some(conn) = conns.table.get_mut(&probe.conn) {
             conn.has_probe = false;
-            conn.confirmed_until_ns = if result.is_ok() { now.boot_ns + IDLE_MAX_NS } else { 0 };
+            // The verdict is old if it has waited for a paused client.
+            let answered_ns = now.boot_ns.min(probe.deadline_ns);
+            conn.confirmed_until_ns = if result.is_ok() { answered_ns + IDLE_MAX_NS } else { 0 };
         }
     }
 }

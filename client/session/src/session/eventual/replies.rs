@@ -10,7 +10,7 @@ use super::queue::{OpKind, QueuedOp};
 use super::requests::{EventualBatch, IDLE_MAX_NS};
 use crate::call::Completion;
 use crate::call::eventual::EventualReply;
-use crate::conns::Conns;
+use crate::conns::{Conn, Conns};
 use crate::error::{Cause, Error};
 use crate::session::discovery::Refresh;
 use crate::session::handlers::EventualReplyHandler;
@@ -181,7 +181,10 @@ impl EventualReplyHandler<'_> {
         if let Some(bytes_per_key) = reply_bytes.checked_div(served) {
             if batch.may_be_declined {
                 self.eventual.owners.on_fit_node(store.node);
-                self.conns.table.entry(conn).and_modify(|conn| conn.confirmed_until_ns = now.boot_ns + IDLE_MAX_NS);
+                // The store has judged itself when the request arrived, which may be long ago.
+                let confirm =
+                    |conn: &mut Conn| conn.confirmed_until_ns = conn.confirmed_until_ns.max(sent_ns + IDLE_MAX_NS);
+                self.conns.table.entry(conn).and_modify(confirm);
             }
             self.on_batch_served(now, &batch, store, reply, bytes_per_key);
             if batch.settings.kind == OpKind::Get {

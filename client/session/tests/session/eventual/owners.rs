@@ -155,6 +155,29 @@ fn unfit_owner_stays_avoided_after_it_has_served_a_call_that_insisted() {
 }
 
 #[test]
+fn reply_that_has_waited_for_a_paused_client_does_not_show_fitness() {
+    for (first, kind) in [(get("k"), Kind::Eventual), (increment("k"), Kind::Map)] {
+        let (mut w, [a, b, _]) = world();
+        w.advance_ms(4_000);
+        w.auto_map_replies = false;
+        let first = w.start(first);
+        let request = w.request_at(a);
+        assert_eq!(request.kind, kind);
+        w.session.cancel(first);
+        w.set_time(w.now.boot_ns + 8_000_000_000);
+        if kind == Kind::Map {
+            w.reply_map(&request)
+        } else {
+            w.serve(&request, (2, 2))
+        }
+        w.unfit.insert(a);
+        w.auto_map_replies = true;
+        w.start(increment("k"));
+        w.serve_at(b);
+    }
+}
+
+#[test]
 fn probe_does_not_outlive_its_call() {
     let (mut w, [a, ..]) = world();
     w.start(get("k"));
