@@ -54,7 +54,7 @@ const MULTIPLIERS: [u64; 3] = [0x9e37_79b9_7f4a_7c15, 0xbf58_476d_1ce4_e5b9, 0x9
 impl Permutation {
     fn new(count: u64, seed: u64) -> Permutation {
         assert!((1..1 << 40).contains(&count), "cannot permute {count} numbers: the count must be in 1..2^40");
-        let bits = (64 - (count - 1).leading_zeros()).max(1);
+        let bits = (count - 1).bit_width().max(1);
         Permutation { count, mask: u64::MAX >> (64 - bits), shift: bits.div_ceil(2), add: mix(seed) }
     }
 

@@ -13,7 +13,6 @@ use ringkv_net::unique_id;
 use ringkv_session::lock::{LockRecipe, Place};
 use ringkv_wire::command::Command;
 use ringkv_wire::value::ttl_to_ms;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -369,7 +368,7 @@ impl<M: Mode> Lock<M> {
     /// # assert_eq!(client.get("backup").await?, None);
     /// # Ok(()) });
     /// ```
-    pub fn keep_alive(&self) -> Task<'_, Infallible, Plain, M> {
+    pub fn keep_alive(&self) -> Task<'_, !, Plain, M> {
         self.client.task(move |_, options, _| async move {
             let mut failure = None;
             loop {

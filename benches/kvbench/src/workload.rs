@@ -423,7 +423,7 @@ mod tests {
         let hot = Some(Distribution::HotSpot { keys: 0.1, calls: 1.0 });
         assert_eq!(Workload { distribution: hot, ..small() }.validate(), Err(WorkloadError::HotSpot));
         let long = Workload { prefix: "123456789".into(), ..small() }.validate();
-        assert!(matches!(long, Err(WorkloadError::TooLarge { got: 9, max: 8, .. })), "{long:?}");
+        std::assert_matches!(long, Err(WorkloadError::TooLarge { got: 9, max: 8, .. }));
         for rate in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             assert_eq!(Workload { load_mode: LoadMode::Rate(rate), ..small() }.validate(), Err(WorkloadError::Rate));
         }

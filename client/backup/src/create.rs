@@ -10,7 +10,6 @@ pub(crate) use slice::COMPARISON_PERIOD_MS;
 pub(crate) use slice::Doubt;
 pub(crate) use unit::{Page, Source, Unavailable, View};
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -181,7 +180,7 @@ pub(crate) async fn write(
 }
 
 /// Shows a prune that the backup `id` is running. A missed heartbeat can only cost this backup.
-async fn send_heartbeats(repository: &Repository, id: BackupId) -> Infallible {
+async fn send_heartbeats(repository: &Repository, id: BackupId) -> ! {
     while !repository.idle_after.is_zero() {
         tokio::time::sleep(repository.idle_after / HEARTBEATS).await;
         let _next_may_succeed = repository.put(&heartbeat_file(id), rand::random::<[u8; 8]>().into()).await;

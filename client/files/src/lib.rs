@@ -28,7 +28,7 @@ const SHARED_WRITE_BITS: u32 = 0o022;
 /// Those of the operating system and of [`act_as_owner`].
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     let _owner = act_as_owner(path)?;
-    let missing = path.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.is_dir());
+    let missing = path.ancestors().take_while(|dir| !dir.is_empty() && !dir.is_dir());
     for dir in Vec::from_iter(missing).into_iter().rev() {
         match DirBuilder::new().mode(DIR_MODE).create(dir) {
             Ok(()) => undo_umask(&dir.metadata()?, DIR_MODE, |mode| fs::set_permissions(dir, mode))?,
@@ -201,7 +201,7 @@ fn open_special(path: &Path, found: &fs::Metadata) -> io::Result<File> {
 }
 
 fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."))
 }
 
 fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {

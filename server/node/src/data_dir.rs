@@ -331,7 +331,7 @@ fn entry_names(dir: &Path) -> Result<Vec<String>, DirError> {
 
 /// Returns whether a node creates an entry called `name` in its directory.
 fn is_own_entry(name: &str) -> bool {
-    let stem = name.strip_suffix(".new").unwrap_or(name);
+    let stem = name.trim_suffix(".new");
     matches!(stem, LOCK_FILE | IDENTITY_FILE | MAP_FILE | FOUNDING_DIR | JOIN_TOKEN_FILE | KEY_FILE)
         || name.starts_with(STORE_PREFIX)
         || name.starts_with(".probe-")

@@ -21,7 +21,7 @@ pub(crate) struct Systemd {
 
 impl Systemd {
     /// Reports that the node answers on its port and waits for its cluster. The future never completes.
-    pub async fn waiting(self) -> std::convert::Infallible {
+    pub async fn waiting(self) -> ! {
         self.send(&[Ready, Status("waiting to found or join a cluster")]);
         std::future::pending().await
     }

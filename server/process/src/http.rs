@@ -9,7 +9,6 @@ use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
@@ -74,7 +73,7 @@ pub fn serve<'a>(
         let requested = Notify::new();
         let service = service_fn(|request| {
             requested.notify_one();
-            respond(request).map(Ok::<_, Infallible>)
+            respond(request).map(Ok::<_, !>)
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(limits.head_timeout);

@@ -152,11 +152,7 @@ pub async fn unless_displaced<T>(
 }
 
 impl Conn {
-    async fn run(
-        &mut self,
-        mut drain: watch::Receiver<bool>,
-        seat: Option<&Seat>,
-    ) -> Result<std::convert::Infallible, CloseReason> {
+    async fn run(&mut self, mut drain: watch::Receiver<bool>, seat: Option<&Seat>) -> Result<!, CloseReason> {
         let mut timer = pin!(tokio::time::sleep(self.idle_timeout()));
         // Commands that arrived together with the end of a TLS handshake are no longer in the socket.
         self.take_input(&[])?;

@@ -10,14 +10,13 @@ use ringkv_storage::key::{Direction, KeyRange, Value, decode_key};
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 /// The set of tables, opened for blocking reads.
 pub(crate) type ReaderTables = Version<BlockingDisk>;
 
 /// A merging iterator over a super version, usable on any thread.
-pub(crate) type DbIter = MergeIter<BlockingDisk, Infallible>;
+pub(crate) type DbIter = MergeIter<BlockingDisk, !>;
 
 /// The result of a lookup that uses only memory.
 pub(crate) enum CachedLookup {

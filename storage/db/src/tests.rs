@@ -70,7 +70,7 @@ fn writes_fail_after_the_background_thread_exits() {
     };
     assert!(matches!(error, Error::BackgroundFailed { .. }), "{error}");
     for result in [db.flush(), db.compact(), db.checkpoint(dir.path().join("copy"))] {
-        assert!(matches!(result, Err(Error::BackgroundFailed { .. })), "{result:?}");
+        std::assert_matches!(result, Err(Error::BackgroundFailed { .. }));
     }
     assert!(written > 500, "writes failed before memory was full");
     assert_eq!(tree.range(..).count(), written as usize);

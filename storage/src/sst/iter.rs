@@ -16,7 +16,6 @@ use crate::sst::index::BlockHandle;
 use crate::sst::iter::readahead::Readahead;
 use crate::sst::reader::Table;
 use bytes::Bytes;
-use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -30,7 +29,7 @@ const CACHED_BLOCKS_MAX: usize = 8;
 /// An iterator over the records of one table, in ascending or descending key order.
 ///
 /// The iterator yields every record, including tombstones and expired values. `A` selects the readahead strategy.
-pub struct TableIter<D: Disk, A: Readahead = Infallible> {
+pub struct TableIter<D: Disk, A: Readahead = !> {
     table: Arc<Table<D>>,
     direction: Direction,
     /// Number of the next block to load, or `None` after the last one.

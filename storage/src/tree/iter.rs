@@ -22,7 +22,6 @@ use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::cell::Cell;
 use std::cmp::Ordering;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -55,8 +54,8 @@ impl LocalIter for MemtableIter {
     }
 }
 
-impl LocalIter for Infallible {
-    type Readahead = Infallible;
+impl LocalIter for ! {
+    type Readahead = !;
 
     fn current(&self) -> Option<CurrentEntry<'_>> {
         match *self {}
@@ -188,7 +187,7 @@ impl<D: Disk> MergeIter<D> {
     }
 }
 
-impl<D: Disk> MergeIter<D, Infallible> {
+impl<D: Disk> MergeIter<D, !> {
     /// Creates a merge that can move between threads, of `tables` and the newer `memtables`, ordered newest first.
     ///
     /// The merge ignores memtable records above `version`, and reads blocks through `cache`.
@@ -199,10 +198,10 @@ impl<D: Disk> MergeIter<D, Infallible> {
         cache: &Arc<impl IterCache + Send + Sync + 'static>,
         range: &Arc<KeyRange>,
         direction: Direction,
-    ) -> MergeIter<D, Infallible> {
+    ) -> MergeIter<D, !> {
         let memory = memtables.flat_map(|memtable| Source::of_concurrent(memtable, range, direction, version));
         let disk = tables.runs.iter().map(|run| {
-            let iter = RunIter::<_, Infallible>::new(run.clone(), range.clone(), direction);
+            let iter = RunIter::<_, !>::new(run.clone(), range.clone(), direction);
             Source::Run(Box::new(iter.with_cache(cache.clone())))
         });
         MergeIter::from_sources(memory.chain(disk).collect(), range.clone(), direction)

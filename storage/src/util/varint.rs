@@ -14,7 +14,7 @@ pub(crate) fn encode(mut number: u64, out: &mut Vec<u8>) {
 
 /// Returns the encoded length of `number` in bytes.
 pub(crate) fn encoded_len(number: u64) -> usize {
-    let bits = u64::BITS - (number | 1).leading_zeros();
+    let bits = (number | 1).bit_width();
     // This equals `bits.div_ceil(7)` for 1 to 64 bits, and needs only a multiplication and a shift.
     (bits * 9 + 64) as usize / 64
 }

@@ -146,7 +146,7 @@ fn transfer_interrupted_at_any_chunk_changes_nothing() {
             follower.reopen(follower.disk.crash_power()).unwrap();
         } else {
             let error = block_on(receiver.install(set.flush_point(), &ids(&set)));
-            assert!(matches!(error, Err(StorageError::Transfer { .. })), "{error:?}");
+            std::assert_matches!(error, Err(StorageError::Transfer { .. }));
         }
         follower.check();
         assert_eq!(table_files(&follower.disk).len(), 1, "partial tables must be deleted");

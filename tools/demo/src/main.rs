@@ -3,7 +3,6 @@
 //! The demo needs two programs, and `cargo run` builds only one. This package has no dependencies, so that its own
 //! build takes no time. Both programs stay in the folder `target/debug`.
 
-use std::convert::Infallible;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -17,7 +16,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run() -> Result<Infallible, String> {
+fn run() -> Result<!, String> {
     // This program is TARGET/PROFILE/demo, whether a flag, a variable or a configuration file has chosen TARGET.
     let program = std::env::current_exe().map_err(|error| format!("cannot find the target folder: {error}"))?;
     let target = program.ancestors().nth(2).unwrap_or(Path::new("target"));

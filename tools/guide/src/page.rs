@@ -71,7 +71,7 @@ pub fn steps(page: &str) -> Vec<Step> {
             continue;
         };
         let block = lines.by_ref().take_while(|(_, text)| text.trim() != "```");
-        let block: Vec<_> = block.map(|(line, text)| (line, text.strip_prefix(indent).unwrap_or(text))).collect();
+        let block: Vec<_> = block.map(|(line, text)| (line, text.trim_prefix(indent))).collect();
         let whole = || block.iter().flat_map(|(_, text)| [*text, "\n"]).collect::<String>();
         let found = match (language.split(',').next().unwrap_or_default(), shell) {
             ("rust", _) => vec![step(line, Kind::Rust, format!("{hidden_rust}{}", whole()))],

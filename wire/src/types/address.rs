@@ -127,7 +127,7 @@ impl FromStr for Address {
 
 /// Checks the syntax of RFC 1123 §2.1. Underscores are allowed too, because container runtimes use them.
 fn is_host_name(host: &str) -> bool {
-    let name = host.strip_suffix('.').unwrap_or(host);
+    let name = host.trim_suffix('.');
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))

@@ -139,7 +139,7 @@ fn maps_with_inconsistent_modes_are_rejected() {
         change(&mut map);
         map.encode(&mut bytes);
         let result = ClusterMap::decode(bytes.into());
-        assert!(matches!(result, Err(WireError::InvalidValue { what, .. }) if what == expected), "{result:?}");
+        std::assert_matches!(result, Err(WireError::InvalidValue { what, .. }) if what == expected);
     }
 }
 

@@ -343,7 +343,7 @@ fn malformed_requests_are_rejected() {
         "versions":[8,9]}}"#;
     for command in [r#"{"explode":1}"#, r#"{"drain":-1}"#, r#"{"drain":4294967296}"#, bad_address, &nested] {
         let result = AdminRequest::decode(format!(r#"{{"id":1,"command":{command}}}"#).as_bytes());
-        assert!(matches!(result, Err(WireError::InvalidJson { .. })), "{result:?}");
+        std::assert_matches!(result, Err(WireError::InvalidJson { .. }));
     }
     let long = AdminRequest {
         id: 1,

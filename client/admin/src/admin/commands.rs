@@ -213,7 +213,7 @@ fn millis(time: Duration) -> u64 {
 /// # Errors
 /// [`AdminError::Refused`] if no node matches, or several do. The message lists the candidates.
 pub fn find_node<'m>(map: &'m ClusterMap, text: &str) -> Result<&'m NodeInfo, AdminError> {
-    let id = text.strip_prefix('n').unwrap_or(text).parse().ok().map(NodeId);
+    let id = text.trim_prefix('n').parse().ok().map(NodeId);
     let address = text.parse::<Address>().ok();
     let has_address =
         |node: &NodeInfo| address.iter().any(|a| *a == node.address || Some(a) == node.client_address.as_ref());

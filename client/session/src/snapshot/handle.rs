@@ -92,7 +92,7 @@ impl SnapshotHandle {
     /// [`Error::SnapshotScope`].
     pub fn check_cluster(&self, map: &ClusterMap) -> Result<(), Error> {
         let is_own = map.cluster == self.cluster;
-        is_own.then_some(()).ok_or(Error::SnapshotScope("it belongs to another cluster; take a new one"))
+        is_own.ok_or(Error::SnapshotScope("it belongs to another cluster; take a new one"))
     }
 
     /// Returns shards that cover `unit`, or else `part` of the pool of `keyspace`, in ring order. For a scan of `only`

@@ -177,7 +177,7 @@ impl LatencyHistogram {
 
     #[inline]
     fn record(&mut self, elapsed_us: u64) {
-        let bucket = (u64::BITS - elapsed_us.saturating_sub(1).leading_zeros()) as usize;
+        let bucket = elapsed_us.saturating_sub(1).bit_width() as usize;
         self.counts[bucket.min(BUCKETS - 1)] += 1;
         self.sum_us = self.sum_us.saturating_add(elapsed_us);
     }

@@ -189,7 +189,7 @@ fn format_number(number: i64) -> Bytes {
 /// Parses a decimal `i64` in canonical form: no sign but a leading `-`, no leading zeros and no spaces, as in Redis.
 fn parse_number(stored: &Stored) -> Option<i64> {
     let text = std::str::from_utf8(stored.value_up_to(NUMBER_BYTES_MAX)?).ok()?;
-    let is_canonical = text == "0" || text.strip_prefix('-').unwrap_or(text).starts_with(|c| matches!(c, '1'..='9'));
+    let is_canonical = text == "0" || text.trim_prefix('-').starts_with(|c| matches!(c, '1'..='9'));
     text.parse().ok().filter(|_| is_canonical)
 }
 

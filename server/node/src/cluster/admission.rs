@@ -12,7 +12,6 @@ use crate::tls::Tls;
 use ringkv_net::Dialer;
 use ringkv_pki::{ADDRESS_FILE, FOUNDING_DIR, JOIN_TOKEN_FILE, JoinToken};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -24,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FILE_BYTES_MAX: u64 = 16 << 10;
 
 /// Keeps the node's provisional certificate and its address in the data directory `dir`. Returns only with an error.
-pub(super) async fn offer_founding(config: &Config, dir: &Path, tls: &Tls) -> Result<Infallible, NodeError> {
+pub(super) async fn offer_founding(config: &Config, dir: &Path, tls: &Tls) -> Result<!, NodeError> {
     let folder = dir.join(FOUNDING_DIR);
     let mut identity = tls.identity();
     let path = folder.join(ADDRESS_FILE);

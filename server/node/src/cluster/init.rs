@@ -185,7 +185,7 @@ mod tests {
         assert!(matches!(choose_founder(&probes, Incarnation(2), true), Founder::ThisNode));
         for (own, is_seed) in [(3, true), (4, false)] {
             let founder = choose_founder(&probes, Incarnation(own), is_seed);
-            assert!(matches!(founder, Founder::Seed(seed) if seed.ip == probes[1].ip), "{founder:?}");
+            std::assert_matches!(founder, Founder::Seed(seed) if seed.ip == probes[1].ip);
         }
         assert!(matches!(choose_founder(&probes, Incarnation(4), true), Founder::ThisNode));
         assert!(matches!(choose_founder(&[down], Incarnation(4), false), Founder::Nobody));

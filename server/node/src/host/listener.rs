@@ -25,7 +25,6 @@ use ringkv_wire::ids::ClusterId;
 use ringkv_wire::limits::HELLO_TIMEOUT_MS;
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -152,7 +151,7 @@ const PROBES_MAX: usize = 64;
 
 /// Passes each plaintext HTTP connection to `serve`, and closes all others. Any answer to those would tell a peer that
 /// the node is unsecured.
-pub async fn accept_only_http(listener: TcpListener, serve: impl AsyncFn(Stream) + Copy + 'static) -> Infallible {
+pub async fn accept_only_http(listener: TcpListener, serve: impl AsyncFn(Stream) + Copy + 'static) -> ! {
     let mut tasks = VecDeque::new();
     loop {
         let Ok((socket, _)) = listener.accept().await else {

@@ -38,7 +38,7 @@ const ZERO: Extended = Extended { is_negative: false, significand: 0, exponent: 
 const INFINITY: Extended = Extended { is_negative: false, significand: 1 << 63, exponent: 1 << 20 };
 
 fn split_sign(text: &str) -> (bool, &str) {
-    (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
+    (text.starts_with('-'), text.trim_prefix(['-', '+']))
 }
 
 fn parse(text: &[u8]) -> Option<Extended> {

@@ -107,7 +107,7 @@ impl Framer {
         if inline {
             return Ok(());
         }
-        let (&[kind, ref text @ ..], Some(b'\r')) = (line.strip_suffix(b"\r").unwrap_or(line), line.last()) else {
+        let (&[kind, ref text @ ..], Some(b'\r')) = (line.trim_suffix(b"\r"), line.last()) else {
             return Err(ProtocolError::MissingLineEnd);
         };
         if self.mode == Mode::Requests && !first && kind != b'$' {

@@ -111,7 +111,7 @@ pub fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
 
 fn header(out: &mut Vec<u8>, kind: u8, number: usize) {
     // Format on the stack to avoid an allocation: every value has a header.
-    line(out, kind, itoa::Buffer::new().format(number).as_bytes());
+    line(out, kind, number.format_into(&mut std::fmt::NumBuffer::new()).as_bytes());
 }
 
 #[cfg(test)]

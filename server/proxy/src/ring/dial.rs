@@ -44,7 +44,7 @@ impl ServerError {
 
     /// Creates an error that quotes the server's encoded `reply`, and adds a remedy if one is known.
     pub fn from_reply(reply: &[u8]) -> ServerError {
-        let answer = reply.strip_prefix(b"-").unwrap_or(reply).trim_ascii_end();
+        let answer = reply.trim_prefix(b"-").trim_ascii_end();
         let printable = |byte: &u8| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' };
         let answer: String = answer.iter().take(ANSWER_BYTES_MAX).map(printable).collect();
         let denials = WRONG_CREDENTIALS.map(|start| (start, ProbeResult::Denied, CHECK_CREDENTIALS));

@@ -107,6 +107,6 @@ async fn a_wait_ends_if_the_credential_lacks_a_right() {
         reader.wait_until_at_rest(TIMEOUT).await,
         Wait::new(TIMEOUT).run(&mut Split::new(&mut monitor, &target)).await,
     ] {
-        assert!(matches!(result, Err(WaitError::Failed(AdminError::Denied(_)))), "{result:?}");
+        std::assert_matches!(result, Err(WaitError::Failed(AdminError::Denied(_))));
     }
 }

@@ -82,6 +82,6 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn sync_parent(dir: &Path) -> io::Result<()> {
-    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = dir.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."));
     fs::File::open(parent)?.sync_all()
 }

@@ -98,7 +98,7 @@ fn tree_stays_readable_when_its_removal_fails_to_sync() {
     put(&tree, 0..100);
     fails.store(true, Ordering::SeqCst);
     let result = db.remove_tree("t");
-    assert!(matches!(result, Err(Error::Storage(StorageError::Poisoned { .. }))), "{result:?}");
+    std::assert_matches!(result, Err(Error::Storage(StorageError::Poisoned { .. })));
     assert_eq!(tree.range(..).inspect(|item| assert!(item.is_ok())).count(), 100);
     assert_eq!(db.tree_names(), ["t"]);
     drop((tree, db));

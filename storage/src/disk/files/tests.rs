@@ -175,7 +175,7 @@ fn full_disk_reports_no_space_and_undoes_the_allocation() {
     // A write that runs out of space partway must also fail.
     let file = root.open_file("table", OpenMode::Create).unwrap();
     let result = file.write_at(0, &filled(2 << 20));
-    assert!(matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{result:?}");
+    std::assert_matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. }));
 }
 
 #[test]

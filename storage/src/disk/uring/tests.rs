@@ -76,9 +76,9 @@ fn full_disk_reports_no_space_and_undoes_the_allocation() {
         // A plain or durable write that runs out of space partway reports the cause or the number of bytes written.
         let table = disk.open("table", OpenMode::Create).await.unwrap();
         let result = disk.write_at(&table, 0, DiskBuf::zeroed(2 << 20)).await.0;
-        assert!(matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{result:?}");
+        std::assert_matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. }));
         let result = disk.write_durable(&table, 0, DiskBuf::zeroed(2 << 20)).await.0;
-        assert!(matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{result:?}");
+        std::assert_matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. }));
     };
     uring.block_on(steps).unwrap();
 }

@@ -6,7 +6,6 @@ use crate::disk::eager_future::EagerFuture;
 use crate::error::StorageError;
 use crate::sst::reader::Table;
 use bytes::Bytes;
-use std::convert::Infallible;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -43,10 +42,10 @@ impl Readahead for AsyncReadahead {
     }
 }
 
-impl Readahead for Infallible {
+impl Readahead for ! {
     type Cache = Arc<dyn IterCache + Send + Sync>;
 
-    async fn start<D: Disk>(_: &Arc<Table<D>>, _: Range<u64>) -> Option<Infallible> {
+    async fn start<D: Disk>(_: &Arc<Table<D>>, _: Range<u64>) -> Option<!> {
         None
     }
 

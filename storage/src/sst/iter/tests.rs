@@ -158,7 +158,7 @@ impl IterCache for NoCache {
 /// Readahead must not report an unreadable sector early, or at all if the sector is outside the requested range.
 #[test]
 fn iterator_fails_only_at_the_unreadable_block() {
-    check_fails_only_at_unreadable_block::<Infallible>(Arc::new(NoCache));
+    check_fails_only_at_unreadable_block::<!>(Arc::new(NoCache));
     check_fails_only_at_unreadable_block::<AsyncReadahead>(Rc::new(NoCache));
 }
 
@@ -237,7 +237,7 @@ fn readahead_returns_same_keys_with_same_read_count() {
         (keys, reads.get(), pending)
     }
     for direction in [Direction::Forward, Direction::Reverse] {
-        let (keys, reads, pending) = iterate::<Infallible>(&table, &disk, direction);
+        let (keys, reads, pending) = iterate::<!>(&table, &disk, direction);
         assert_eq!((keys.len(), pending), (1000, 0));
         let (same, async_reads, pending) = iterate::<AsyncReadahead>(&table, &disk, direction);
         assert!(

@@ -100,5 +100,5 @@ fn torn_tail_is_reported_but_not_truncated() {
 #[test]
 fn inspecting_a_missing_wal_is_a_disk_error() {
     let (inspection, _) = run_inspect(&FaultDisk::new(3));
-    assert!(matches!(inspection, Err(StorageError::Disk(_))), "{inspection:?}");
+    std::assert_matches!(inspection, Err(StorageError::Disk(_)));
 }

@@ -79,7 +79,7 @@ impl Completion {
         let end = if typed.starts_with('(') && !typed.ends_with(')') { ")" } else { "" };
         let parse = |end| Key::parse([typed, end].concat().as_bytes());
         // An open string stands for the strings that start with it, so its terminator is left out.
-        let unterminated = |key: Key| KeyRange::prefix(key.as_bytes().strip_suffix(&[0]).unwrap_or(key.as_bytes()));
+        let unterminated = |key: Key| KeyRange::prefix(key.as_bytes().trim_suffix(&[0]));
         let range = parse(end).map(|key| key.as_prefix()).or_else(|_| parse("\")").map(unterminated))?;
         let rows =
             self.client.keyspace(keyspace).await?.scan(range).keys_only().limit(KEYS_MAX as u64).collect().await?;

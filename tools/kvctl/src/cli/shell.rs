@@ -118,7 +118,7 @@ impl Shell {
             "a quote or a bracket is not closed at the end of its word; close it, or put the word in the other quotes"
         );
         let words: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
-        match words.strip_prefix(&["kvctl"]).unwrap_or(&words) {
+        match words.trim_prefix(&["kvctl"]) {
             [] => {}
             ["help"] | ["help", "use" | "exit"] => print_best_effort(format!("{}\n\n{HELP}", super::COMMANDS)),
             ["use", name] => {

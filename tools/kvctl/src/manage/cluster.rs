@@ -122,7 +122,7 @@ pub fn parse_millis(text: &str) -> Result<u64, String> {
 
 /// Parses a rate in bytes per second. `unlimited` is 0.
 fn parse_rate(text: &str) -> Result<u64, String> {
-    match text.strip_suffix("/s").unwrap_or(text).parse() {
+    match text.trim_suffix("/s").parse() {
         _ if text == "unlimited" => Ok(0),
         _ if text == "auto" => Ok(ClusterSettings::MOVE_RATE_AUTO),
         Ok(ByteSize(0)) => Err("a rate must not be 0; use `unlimited`, or `kvctl moves pause`".to_owned()),

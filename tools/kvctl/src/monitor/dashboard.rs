@@ -12,7 +12,6 @@ mod poller;
 pub mod snapshot;
 mod text;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
@@ -107,7 +106,7 @@ fn url(mut address: SocketAddr) -> String {
 #[derive(Clone)]
 pub struct Dashboard {
     shared: Arc<Shared>,
-    _poller: Arc<JoinSet<Infallible>>,
+    _poller: Arc<JoinSet<!>>,
 }
 
 impl Dashboard {
@@ -125,7 +124,7 @@ impl Dashboard {
     }
 
     /// Serves the page. Dropping the future closes all connections. `controls` work only on a loopback listener.
-    pub async fn serve(&self, listener: TcpListener, controls: Option<Arc<dyn Controls>>) -> Infallible {
+    pub async fn serve(&self, listener: TcpListener, controls: Option<Arc<dyn Controls>>) -> ! {
         http::serve(listener, self.shared.clone(), controls).await
     }
 

@@ -107,7 +107,7 @@ pub fn display_key((keyspace, key): TreeKey<'_>) -> String {
 
 /// Returns a table file that is read without a manifest.
 pub fn standalone_table(path: &Path) -> anyhow::Result<TableFile> {
-    let root = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let root = path.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."));
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let disk = read_only_disk(root)?;
     Ok(TableFile { root: root.to_owned(), disk, path: name.to_owned(), listed: None })

@@ -24,7 +24,7 @@ fn put(harness: &Harness, key: &'static str, ttl_ms: u64) {
     let put = Command::Put { keyspace: KEYSPACE, key: key.into(), value: "v".into() };
     let call = Call { ttl_ms: Some(ttl_ms), timeout_ms: Some(CALL_MS), ..Call::new(put) };
     let result = harness.run(async move { client.submit(call).await });
-    assert!(matches!(result, Completion::Write(Ok(_))), "{result:?}");
+    std::assert_matches!(result, Completion::Write(Ok(_)));
 }
 
 fn exists(harness: &Harness, key: &'static str) -> bool {

@@ -189,7 +189,7 @@ impl Script {
         let client = self.caller.client.clone();
         let call = Call { ttl_ms, ..Call::new(put(key, value)) };
         let written = self.run(async move { client.submit(call).await });
-        assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
+        std::assert_matches!(written, Completion::Write(Ok(_)));
     }
 
     #[track_caller]

@@ -29,7 +29,7 @@ pub fn read(path: &Path) -> anyhow::Result<NamedReports> {
 /// Checks that the directory of every output file exists.
 pub fn check_paths(files: &[&Option<PathBuf>]) -> anyhow::Result<()> {
     for path in files.iter().copied().flatten().filter(|path| *path != Path::new("-")) {
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = path.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."));
         anyhow::ensure!(dir.is_dir(), "cannot write {}: directory {} does not exist", path.display(), dir.display());
     }
     Ok(())

@@ -159,7 +159,7 @@ impl Model {
 
     pub fn apply(&mut self, command: Command) {
         let reply = self.command(command);
-        assert!(matches!(reply, AdminReply::Done { .. }), "{reply:?}");
+        std::assert_matches!(reply, AdminReply::Done { .. });
     }
 
     pub fn plan(&mut self, assumed: Vec<Command>) -> PlanReport {

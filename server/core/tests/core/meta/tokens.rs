@@ -75,7 +75,7 @@ impl Meta {
     #[track_caller]
     fn apply(&mut self, command: Command) {
         let reply = self.send(None, command);
-        assert!(matches!(reply, AdminReply::Done { .. }), "{reply:?}");
+        std::assert_matches!(reply, AdminReply::Done { .. });
     }
 
     #[track_caller]

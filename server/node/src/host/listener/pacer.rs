@@ -8,7 +8,6 @@
 //! them until the nodes are connected.
 
 use ringkv_storage::util::lock;
-use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
@@ -38,7 +37,7 @@ impl Pacer {
 
     /// Starts the waiting handshakes. Between two of them, the runtime serves all that is ready, such as gossip and the
     /// later steps of earlier handshakes.
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         let mut prefers_node = false;
         loop {
             prefers_node = !prefers_node;

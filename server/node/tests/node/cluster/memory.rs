@@ -106,7 +106,7 @@ fn watcher_that_never_reads_gets_few_replies() {
         stalled.send(Kind::Query, id, &body).unwrap();
     }
     let counter = |name: &str| status(&cluster, 1).counters[name];
-    eventually(|| (counter("watch_polls") + counter("rejected") >= POLLS).then_some(()).ok_or("polls are waiting"));
+    eventually(|| (counter("watch_polls") + counter("rejected") >= POLLS).ok_or("polls are waiting"));
     assert!(counter("watch_polls") < 100, "only the socket buffers and one backlog may hold replies");
 
     // A watch that was not read in the meantime has fetched nothing ahead, and has lost nothing.

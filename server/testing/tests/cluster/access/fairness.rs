@@ -262,7 +262,7 @@ fn plans_of_one_token_do_not_keep_an_administrator_from_revoking_it() {
         let revocation = request(Command::RevokeToken { name: "hog".into(), force: false });
         admin::request(&dialer, &address, Default::default(), &revocation).await
     });
-    assert!(matches!(reply, Ok(AdminReply::Done { .. })), "{reply:?}");
+    std::assert_matches!(reply, Ok(AdminReply::Done { .. }));
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn snapshots_of_one_token_leave_room_for_a_backup() {
         let mut hog = tenants.connect(tenants.hog).await;
         while take(&mut hog).await != Ok(PinReply::Refused(Refusal::TooMany)) {}
         let reply = take(&mut tenants.connect(backup).await).await;
-        assert!(matches!(reply, Ok(PinReply::Pinned { .. })), "{reply:?}");
+        std::assert_matches!(reply, Ok(PinReply::Pinned { .. }));
     });
 }
 
@@ -375,6 +375,6 @@ fn memtables_that_one_token_has_pinned_leave_room_for_a_backup() {
             settled_cut(&mut hog).await;
         }
         let reply = settled_cut(&mut backup).await;
-        assert!(matches!(reply, PinReply::Pinned { .. }), "{reply:?}");
+        std::assert_matches!(reply, PinReply::Pinned { .. });
     });
 }

@@ -54,7 +54,7 @@ fn segments_rotate_and_are_released() {
     drop(journal);
     assert_eq!(seqs(&recover(dir.path(), 100).expect("opened").0), [101]);
     let missing = recover(dir.path(), 0);
-    assert!(matches!(missing, Err(StorageError::Corruption { .. })), "{missing:?}");
+    std::assert_matches!(missing, Err(StorageError::Corruption { .. }));
 }
 
 #[test]

@@ -136,7 +136,7 @@ fn older_version_is_read_and_newer_is_rejected() {
     };
     assert_eq!(of_version(1).expect("opened"), (expected(3), 3));
     let newer = of_version(3);
-    assert!(matches!(newer, Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })), "{newer:?}");
+    std::assert_matches!(newer, Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. }));
 }
 
 #[test]

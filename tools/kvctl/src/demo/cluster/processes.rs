@@ -220,7 +220,7 @@ impl Processes {
 
     fn start_command(&self, node: &Node) -> String {
         let seed = self.running().find(|seed| seed.number != node.number).unwrap_or(node).address;
-        let dir = node.data_dir.strip_prefix(self.cluster.dir()).unwrap_or(&node.data_dir).display();
+        let dir = node.data_dir.trim_prefix(self.cluster.dir()).display();
         format!("kvnode --name {} --data-dir {dir} --listen {} --seeds {seed}", node.name, node.address)
     }
 

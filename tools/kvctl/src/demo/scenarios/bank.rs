@@ -1,7 +1,6 @@
 //! Transactions move money between accounts in different shards while nodes are killed, and the total stays the same.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -92,7 +91,7 @@ impl Bank<'_> {
     }
 
     /// Moves random amounts. A failed call is not repeated, because the total holds whether or not it was applied.
-    async fn keep_transferring(&self) -> Infallible {
+    async fn keep_transferring(&self) -> ! {
         loop {
             let from = rand::random_range(0..ACCOUNTS);
             let amount = rand::random_range(1..10);
@@ -105,7 +104,7 @@ impl Bank<'_> {
     }
 
     /// Reads all accounts again and again, also during a failover. Returns only after a wrong total.
-    async fn keep_auditing(&self) -> anyhow::Result<Infallible> {
+    async fn keep_auditing(&self) -> anyhow::Result<!> {
         loop {
             let gets = self.accounts.iter().fold(self.run.demo.client.atomic(), |gets, key| gets.get(key.clone()));
             if let Ok(commit) = gets.await {

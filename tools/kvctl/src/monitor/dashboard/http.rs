@@ -3,7 +3,6 @@
 mod guard;
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +105,7 @@ struct Server {
 }
 
 /// Accepts and serves connections until the future is dropped.
-pub async fn serve(listener: TcpListener, shared: Arc<Shared>, controls: Option<Arc<dyn Controls>>) -> Infallible {
+pub async fn serve(listener: TcpListener, shared: Arc<Shared>, controls: Option<Arc<dyn Controls>>) -> ! {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let controls = controls.filter(|_| is_loopback);
     let posts = Arc::new(Semaphore::new(POSTS_MAX));

@@ -7,7 +7,6 @@
 mod link;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -165,7 +164,7 @@ impl Poller {
         }
     }
 
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(mut self) -> ! {
         loop {
             let started = Instant::now();
             self.request_map();

@@ -105,7 +105,7 @@ pub fn kills_and_splits(location: &Location) {
             std::thread::sleep(Duration::from_millis(rand::random_range(0..100)));
             if round % 2 == 0 {
                 let reply = cluster.admin(Command::Split(ShardId::new(1, round / 2 % 16)));
-                assert!(matches!(reply, Ok(AdminReply::Done { .. })), "{reply:?}");
+                std::assert_matches!(reply, Ok(AdminReply::Done { .. }));
             }
             cluster.kill(node);
             overlaps += u32::from(backup.try_wait().unwrap().is_none());

@@ -61,7 +61,7 @@ fn check_guide(metrics: &str) {
 
     for (name, labels) in metrics.lines().filter_map(|line| line.split_once('}')?.0.split_once('{')) {
         // The suffixes of a histogram's series have no rows.
-        let Some((_, row)) = rows().find(|row| row.0 == name.strip_suffix("_count").unwrap_or(name)) else { continue };
+        let Some((_, row)) = rows().find(|row| row.0 == name.trim_suffix("_count")) else { continue };
         for (label, value) in labels.split(',').filter_map(|pair| pair.split_once('=')) {
             let has_value = name.ends_with("_info") || GUIDE.contains(&value.replace('"', "`"));
             assert!(row.contains(&format!("`{label}`")) && has_value, "the guide lacks {name}{{{label}={value}}}");

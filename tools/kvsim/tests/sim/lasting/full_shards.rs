@@ -44,7 +44,7 @@ fn put(harness: &Harness, n: u64, ttl_ms: Option<u64>) {
     let key = format!("large{n:04}").into();
     let command = Command::Put { keyspace: KEYSPACE, key, value: vec![7; VALUE_BYTES].into() };
     let written = submit(harness, Call { ttl_ms, ..Call::new(command) });
-    assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
+    std::assert_matches!(written, Completion::Write(Ok(_)));
     harness.sleep(20);
 }
 
@@ -220,7 +220,7 @@ fn table_size_below_one_value_causes_no_endless_rewrites() {
     let harness = start(1);
     let value = vec![7; 3 * MIB as usize].into();
     let written = submit(&harness, Call::new(Command::Put { keyspace: KEYSPACE, key: "huge".into(), value }));
-    assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
+    std::assert_matches!(written, Completion::Write(Ok(_)));
     harness.sleep(90_000);
     assert!(table_bytes(&harness, 0) > 3 * MIB);
     let compactions = harness.counter("compactions");

@@ -273,7 +273,7 @@ fn first_map_comes_from_another_seed_if_one_only_shakes_hands() {
     for _ in 0..20 {
         let client = harness.clients.new_caller(harness.cluster.net.add_machine(), Some(1_000)).client;
         let result = harness.run(async move { client.call(Command::Map, 900, None).await });
-        assert!(matches!(result, Completion::Map(Ok(_))), "{result:?}");
+        std::assert_matches!(result, Completion::Map(Ok(_)));
     }
 }
 

@@ -67,7 +67,7 @@ fn distant_follower_does_not_hold_a_bounded_read() {
     let get = Command::Get { keyspace: KEYSPACE, key: "k0".into() };
     let level = ReadLevel::Bounded(Duration::from_millis(400));
     let result = harness.run(async move { client.call(get, 900, Some(level)).await });
-    assert!(matches!(result, Completion::Get(Ok(_))), "{result:?}");
+    std::assert_matches!(result, Completion::Get(Ok(_)));
     assert!(harness.counter("follower_reads_held") > 0);
 }
 
@@ -120,7 +120,7 @@ fn follower_reads_avoid_a_replica_with_a_slow_handshake() {
         let client = client.clone();
         let get = Command::Get { keyspace: KEYSPACE, key: "k0".into() };
         let result = harness.run(async move { client.call(get, 700, Some(ReadLevel::Any)).await });
-        assert!(matches!(result, Completion::Get(Ok(_))), "{result:?}");
+        std::assert_matches!(result, Completion::Get(Ok(_)));
         harness.sleep(500);
     }
     assert!(client.queue_depths().0.conns > 1, "the client must have reached the replica in its rack");

@@ -309,7 +309,7 @@ pub fn assert_outlasts_a_failover(harness: &Harness, query: ringkv_session::Comm
     };
     harness.spawn(kill);
     let result = harness.run(async move { client.call(query, 3_700, None).await });
-    assert!(matches!(result, Completion::Query(Ok(_))), "{result:?}");
+    std::assert_matches!(result, Completion::Query(Ok(_)));
     assert!(harness.caller.client.stats().retries > retries, "the failover must have interrupted the wait");
 }
 

@@ -47,7 +47,7 @@ fn acknowledged_writes_of_cloned_clients_are_stored() {
             }
             put => put,
         };
-        assert!(matches!(put, Completion::Write(Ok(_))), "{put:?}");
+        std::assert_matches!(put, Completion::Write(Ok(_)));
         let found = call(&harness, &clones[clone], Command::Get { keyspace, key: key.clone() });
         assert!(matches!(&found, Completion::Get(Ok(Some(found))) if found.value == key), "{key:?}: {found:?}");
     };

@@ -26,7 +26,7 @@ fn read_does_not_return_a_key_that_expired_while_its_entry_waited_for_the_disks(
         };
         join(client.submit(put()), get).await
     });
-    assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
-    assert!(matches!(read, Completion::Get(Ok(None))), "{read:?}");
+    std::assert_matches!(written, Completion::Write(Ok(_)));
+    std::assert_matches!(read, Completion::Get(Ok(None)));
     assert_eq!(harness.cluster.running_counter("reads_awaiting_expiry"), 2);
 }

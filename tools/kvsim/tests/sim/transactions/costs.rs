@@ -59,7 +59,7 @@ impl Script {
             for command in keys.iter().flat_map(|key| [get(key), put(key, "0")]) {
                 let start_ms = self.now_ms();
                 let done = self.call(command);
-                assert!(matches!(done, Completion::Get(Ok(_)) | Completion::Write(Ok(_))), "{done:?}");
+                std::assert_matches!(done, Completion::Get(Ok(_)) | Completion::Write(Ok(_)));
                 longest_ms = longest_ms.max(self.now_ms() - start_ms);
             }
             self.sleep(20);

@@ -108,7 +108,7 @@ fn call_a_leader_with_an_unapplied_prepare(script: &Script, command: Command, ki
 pub fn put_at_a_new_leader(bug: Rc<dyn Flaw>) {
     let script = Script::with_bug(two_groups(), bug);
     let written = call_a_leader_with_an_unapplied_prepare(&script, put(&script.b, "newest"), Kind::Write);
-    assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
+    std::assert_matches!(written, Completion::Write(Ok(_)));
     script.drain();
     script.assert_values([&script.b], "newest");
     script.finish();

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use ringkv_admin::{Admin, Survey};
@@ -51,7 +50,7 @@ pub async fn run(
     load: &Load,
     (start, duration): (Instant, Duration),
     samples: &mut Vec<Sample>,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     // The work of a killed process still counts.
     let mut by_process = BTreeMap::new();
     loop {

@@ -79,7 +79,7 @@ async fn only_a_post_that_passes_every_check_reaches_the_controls() {
 
 #[tokio::test]
 async fn a_body_of_unknown_length_is_limited() {
-    let frames = (0..5).map(|_| Ok::<_, Infallible>(hyper::body::Frame::data(Bytes::from(vec![0; 64 << 10]))));
+    let frames = (0..5).map(|_| Ok::<_, !>(hyper::body::Frame::data(Bytes::from(vec![0; 64 << 10]))));
     let body = http_body_util::StreamBody::new(futures_util::stream::iter(frames));
     assert_eq!(read_body(body).await.unwrap_err().status, StatusCode::PAYLOAD_TOO_LARGE);
 }
