@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 /// Iterator over a single-threaded memtable.
 ///
-/// A merge without such memtables uses [`Infallible`] for this parameter, which lets it move to another thread.
+/// A merge without such memtables uses `!` for this parameter, which lets it move to another thread.
 pub trait LocalIter {
     /// Readahead strategy of the table iterators in the same merge.
     type Readahead: Readahead;

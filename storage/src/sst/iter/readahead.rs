@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// An in-flight read of a table's next chunk.
 ///
-/// The implementation for [`Infallible`] disables asynchronous readahead. Such an iterator reads on demand, and can be
+/// The implementation for `!` disables asynchronous readahead. Such an iterator reads on demand, and can be
 /// sent to another thread.
 pub trait Readahead: Sized {
     /// A handle to a block cache. It can be sent to another thread if the iterator can.

@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 
 /// Maximum bytes of partially received messages on one connection.
 const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
-/// Unsent bytes on one connection above which its requests are rejected as busy.
+/// Unsent bytes on one connection above which the requests for large replies are rejected as busy.
 const BACKLOG_BUSY_BYTES: usize = 8 << 20;
 
 /// Maximum capacity reserved in advance for a connection's output buffer.
@@ -414,8 +414,10 @@ impl NetHandler<'_> {
                 self.net.windows.observe(now.boot_ns, open.tenant);
             }
             open.in_flight += 1;
+            // The handlers of these kinds know the size of the reply, and refuse only a large one.
+            let checks_backlog = matches!(message.kind, Kind::Read | Kind::Write | Kind::Query | Kind::Eventual);
             if open.in_flight > self.env.config.limits.in_flight_requests
-                || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES
+                || (!checks_backlog && self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES)
             {
                 self.replies().reject(reply_to, Status::Busy);
                 return None;

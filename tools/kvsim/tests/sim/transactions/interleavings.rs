@@ -121,7 +121,7 @@ pub fn get_at_a_new_leader(bug: Rc<dyn Flaw>) {
     script.finish();
 }
 
-fn start_page(script: &Script, shard: ShardId, range: KeyRange) -> Task<Completion> {
+pub(super) fn start_page(script: &Script, shard: ShardId, range: KeyRange) -> Task<Completion> {
     let keys_only = false;
     let oversized_start = true;
     let reverse = false;

@@ -1,9 +1,11 @@
 //! Transactions while the links between their leaders are cut or stalled, and each shard keeps its majority.
 
-use super::{HOME, OTHER, Script, commit, increments, step, transaction, two_groups};
+use super::interleavings::start_page;
+use super::{HOME, OTHER, Script, commit, get, increments, put, step, transaction, two_groups};
 use crate::harness::Setup;
+use kvsim::plan::SLOW_BYTES_PER_S;
 use kvsim::world::net::PacketFilter;
-use ringkv_session::Action;
+use ringkv_session::{Action, Completion, KeyRange};
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::ShardId;
@@ -208,4 +210,32 @@ fn status_names_a_partition_that_stops_transactions() {
     script.sleep(10_000);
     assert_eq!(script.survey().health.summary(), None);
     script.finish();
+}
+
+/// A refusal waits behind the unsent replies like any other reply, and its retry may then meet the next large one.
+#[test]
+fn only_large_replies_are_refused_while_a_large_one_is_being_sent() {
+    let script = Script::new(Setup { nodes: 3, limits: StoreLimits::default(), ..two_groups() });
+    let large = script.key(HOME, "large");
+    script.write(&large, &"x".repeat(9 << 20), None);
+    script.write(&script.a, "1", None);
+    script.cluster.net.set_bandwidth(Some(SLOW_BYTES_PER_S));
+    let first = script.start_call(get(&large));
+    script.sleep(10);
+    let small = [
+        script.start_call(get(&script.a)),
+        script.start_call(put(&script.key(HOME, "other"), "1")),
+        start_page(&script, HOME, KeyRange::key(script.a.clone())),
+    ];
+    let committed = script.start_commit(transaction([&script.a, &script.b].map(|key| step(key, Action::Delete))));
+    script.sleep(10);
+    assert_eq!(script.cluster.running_counter("busy"), 0);
+    let second = script.start_call(get(&large));
+    script.sleep(10);
+    assert_eq!(script.cluster.running_counter("busy"), 1);
+    script.wait_for(committed).unwrap();
+    for call in small.into_iter().chain([first, second]) {
+        let completion = script.wait_for(call);
+        std::assert_matches!(completion, Completion::Get(Ok(_)) | Completion::Write(Ok(_)) | Completion::Query(Ok(_)));
+    }
 }

@@ -59,7 +59,8 @@ impl Content<'_> {
     fn may_copy_values(self) -> bool {
         match self {
             Content::Plain { reads_values, .. } => reads_values,
-            Content::Transaction(_) | Content::Part(..) => true,
+            Content::Transaction(transaction) => transaction.value_reads() > 0,
+            Content::Part(_, part) => part.weight().value_reads > 0,
         }
     }
 }

@@ -175,7 +175,8 @@ impl ReadHandler<'_> {
             header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.env.timing.iteration_start());
         }
         header.store_us = store_us;
-        if self.net.conns.is_backlogged(&self.env.host, read.reply_to.conn) {
+        let max_bytes = self.net.conns.max_reply_bytes(&self.env.host, read.reply_to.conn);
+        if max_bytes == 0 {
             header.status = Status::Busy;
             return self.replies().reject_with(read.reply_to, header);
         }
@@ -190,7 +191,7 @@ impl ReadHandler<'_> {
             self.counters.keys_refused_as_locked += locked.len() as u64;
         }
         self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
-        let reply = match self.reply_from_memory(slot, &header, &read, (keys, &locked)) {
+        let reply = match self.reply_from_memory(slot, &header, &read, (keys, &locked), max_bytes) {
             CachedRead::Replied => return self.count_read(Some(slot), &read),
             CachedRead::AwaitsExpiry(expiry_ms) => return self.raft().await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
@@ -242,13 +243,13 @@ impl ReadHandler<'_> {
         header: &StatusHeader,
         read: &PendingRead,
         (keys, locked): (&ReadKeys, &[usize]),
+        max_bytes: usize,
     ) -> CachedRead {
         let now_ms = self.shards.read_time_ms(slot, header);
         let mut expired_ms = 0;
         let expired_until_ms = read.expired_until_ms(now_ms);
         let state = &self.shards[slot];
         let map = &self.env.map;
-        let max_bytes = self.net.conns.max_reply_bytes(read.reply_to.conn);
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
         };
@@ -392,8 +393,7 @@ impl ReadHandler<'_> {
         let reply_to = read.reply_to;
         header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         let bytes = results.reply.bytes;
-        let is_backlogged = self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
-        if is_backlogged || bytes > self.net.conns.max_reply_bytes(reply_to.conn) || !results.has_progress {
+        if bytes > self.net.conns.max_reply_bytes(&self.env.host, reply_to.conn) || !results.has_progress {
             header.status = Status::Busy;
             return self.replies().reject_with(reply_to, header);
         }

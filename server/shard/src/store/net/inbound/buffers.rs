@@ -17,6 +17,8 @@ use std::collections::VecDeque;
 
 /// While the store is overloaded, reads are rejected if their reply or their connection's backlog exceeds this size.
 const BACKLOG_OVERLOADED_BYTES: usize = 64 << 10;
+/// A reply up to this size may join a backlog. A refusal would wait as long, and each retry might meet a new backlog.
+const SMALL_REPLY_BYTES: usize = 4 << 10;
 /// A request up to this size is always received. The number of connections bounds the memory of such requests.
 const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// Time without progress after which a client may lose its connection, ns.
@@ -105,14 +107,21 @@ impl Conns {
         }
     }
 
-    /// Returns whether `conn` has too much unsent output to be served another read.
+    /// Returns whether `conn` has too much unsent output for a reply whose size is not known yet.
     pub(crate) fn is_backlogged(&self, host: &SharedHost, conn: ConnId) -> bool {
-        self.unsent_bytes(host, conn) > self.max_reply_bytes(conn).min(BACKLOG_BUSY_BYTES)
+        self.max_reply_bytes(host, conn) <= SMALL_REPLY_BYTES
     }
 
     /// Returns the size of the largest read reply that the current load allows on `conn`.
-    pub(crate) fn max_reply_bytes(&self, conn: ConnId) -> usize {
-        if self.is_overloaded_for(conn) { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
+    pub(crate) fn max_reply_bytes(&self, host: &SharedHost, conn: ConnId) -> usize {
+        let max_bytes = if self.is_overloaded_for(conn) { BACKLOG_OVERLOADED_BYTES } else { usize::MAX };
+        if self.unsent_bytes(host, conn) <= max_bytes.min(BACKLOG_BUSY_BYTES) {
+            max_bytes
+        } else if self.total_reply_bytes() <= self.buffer_bytes + MESSAGE_BYTES_MAX {
+            SMALL_REPLY_BYTES
+        } else {
+            0
+        }
     }
 
     /// Updates the accounting of partial messages for `conn`.

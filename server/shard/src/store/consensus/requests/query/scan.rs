@@ -249,9 +249,6 @@ impl QueryHandler<'_> {
         if let Err(status) = check_keyspace(shard, &self.env.map, pending.read.epoch, pending.keyspace) {
             return self.reject_page(&pending, status);
         }
-        if self.net.conns.is_backlogged(&self.env.host, pending.read.reply_to.conn) {
-            return self.reject_page(&pending, Status::Busy);
-        }
         self.queries.scans.running += 1;
         self.env.spawn_scan(async move {
             Activity::Scan.enter();
@@ -271,11 +268,7 @@ impl QueryHandler<'_> {
         if state.replica.is_rebuilding() || state.replica.applied() < pending.header.index {
             return Err(Status::Starting);
         }
-        if self.net.conns.is_backlogged(&self.env.host, pending.read.reply_to.conn) {
-            Err(Status::Busy)
-        } else {
-            Ok(slot)
-        }
+        Ok(slot)
     }
 
     fn finish_page(&mut self, pending: &PendingPage, page: &EncodedPage) {
