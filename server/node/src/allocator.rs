@@ -125,6 +125,8 @@ mod tests {
         // SAFETY: this is the only test in the binary, and the harness thread only waits for it.
         unsafe { defer_purge() };
         let first = page_faults_in_burst();
+        // mimalloc may start at the other end of the 32 MiB chunks that it has opened, and so touch their unused rest.
+        page_faults_in_burst();
         let second = page_faults_in_burst();
         kvnode::memory::purge_allocator();
         let third = page_faults_in_burst();

@@ -28,9 +28,10 @@ pub fn fresh_program(name: &str, beside: impl AsRef<Path>) -> PathBuf {
     let mut checked = CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
     let program = beside.as_ref().with_file_name(name);
     if !checked.contains(&program) {
-        // Cargo runs a test in its package's folder, and keeps test programs beside the dep-info files.
+        // Cargo runs a test in its package's folder. Each compilation writes to `build/PACKAGE/HASH/out`.
         let test = std::env::current_exe().expect("cannot find the path of the test program");
-        if let Err(error) = check(&program, Path::new("."), &test.with_file_name("")) {
+        let build_dir = test.ancestors().nth(4).expect("the test program is not in Cargo's build folder");
+        if let Err(error) = check(&program, Path::new("."), build_dir) {
             panic!("{error:#}");
         }
         checked.insert(program.clone());
@@ -68,7 +69,7 @@ struct Dependency {
 }
 
 /// Fails unless `program` was built from the present sources of the workspace that contains `source_dir`.
-fn check(program: &Path, source_dir: &Path, deps_dir: &Path) -> anyhow::Result<()> {
+fn check(program: &Path, source_dir: &Path, build_dir: &Path) -> anyhow::Result<()> {
     let workspace = Workspace::read(source_dir)?;
     let is_program = |target: &&Target| target.kind == ["bin"] && program.ends_with(&target.name);
     let found = workspace.packages.iter().find_map(|package| Some((package, package.targets.iter().find(is_program)?)));
@@ -76,11 +77,11 @@ fn check(program: &Path, source_dir: &Path, deps_dir: &Path) -> anyhow::Result<(
     let remedy = format!("run `cargo build -p {}{}` first", package.name, profile_flag(program));
     let linked = modified(program).with_context(|| format!("{} does not exist; {remedy}", program.display()))?;
 
-    let files = fs::read_dir(deps_dir).with_context(|| format!("cannot read {}", deps_dir.display()))?;
-    let files: Vec<PathBuf> = files.flatten().map(|entry| entry.path()).collect();
-    for target in workspace.libraries(package).chain([main]) {
+    let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    for (package, target) in workspace.libraries(package).chain([(package, main)]) {
+        let mut files = list(build_dir.join(&package.name)).flat_map(|unit| list(unit.join("out")));
         // Each set of features has its own dep-info file, and those of unused sets stay out of date.
-        let is_fresh = files.iter().any(|file| workspace.is_fresh_build(file, target, linked));
+        let is_fresh = files.any(|file| workspace.is_fresh_build(&file, target, linked));
         ensure!(is_fresh, "{} is older than the sources of {}; {remedy}", program.display(), target.name);
     }
     Ok(())
@@ -95,7 +96,7 @@ impl Workspace {
     }
 
     /// Returns the workspace's libraries that the programs of `package` always link.
-    fn libraries<'a>(&'a self, package: &'a Package) -> impl Iterator<Item = &'a Target> {
+    fn libraries<'a>(&'a self, package: &'a Package) -> impl Iterator<Item = (&'a Package, &'a Target)> {
         let mut names = BTreeSet::from([&package.name]);
         let mut pending = vec![package];
         while let Some(package) = pending.pop() {
@@ -106,14 +107,13 @@ impl Workspace {
             }
         }
         let packages = self.packages.iter().filter(move |package| names.contains(&package.name));
-        packages.flat_map(|package| &package.targets).filter(|target| target.kind == ["lib"])
+        packages.filter_map(|package| Some((package, package.targets.iter().find(|target| target.kind == ["lib"])?)))
     }
 
     /// Returns whether `file` is the dep-info of a compilation of `target` that began after the last change of its
     /// sources, and before the program was `linked`.
     fn is_fresh_build(&self, file: &Path, target: &Target, linked: SystemTime) -> bool {
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        if !name.ends_with(".d") || !name.starts_with(&format!("{}-", target.name.replace('-', "_"))) {
+        if file.extension() != Some("d".as_ref()) {
             return false;
         }
         let Some(compiled) = modified(file).filter(|&compiled| compiled <= linked) else { return false };
@@ -168,8 +168,9 @@ mod tests {
         let kvnode = workspace.packages.iter().find(|package| package.name == "kvnode").unwrap();
         let root = &workspace.workspace_root;
         let main = fs::read_to_string(root.join("server/node/src/main.rs")).unwrap();
-        let manifests =
-            workspace.libraries(kvnode).map(|library| library.src_path.ancestors().nth(2).unwrap().join("Cargo.toml"));
+        let manifests = workspace
+            .libraries(kvnode)
+            .map(|(_, library)| library.src_path.ancestors().nth(2).unwrap().join("Cargo.toml"));
         for file in manifests.chain(["Cargo.toml", "Cargo.lock"].map(|name| root.join(name))) {
             let include = format!("include_bytes!(\"../../../{}\")", file.strip_prefix(root).unwrap().display());
             assert!(main.contains(&include), "kvnode's main.rs lacks {include}");
@@ -192,7 +193,8 @@ mod tests {
                 command.env("CARGO_TARGET_DIR", &target).env("CARGO_BUILD_BUILD_DIR", &build).output().unwrap();
             assert!(output.status.success(), "{output:?}");
         };
-        let refusal = || Some(check(&target.join("quick/server"), &root, &build.join("quick/deps")).err()?.to_string());
+        let refusal =
+            || Some(check(&target.join("quick/server"), &root, &build.join("quick/build")).err()?.to_string());
         assert!(refusal().unwrap().ends_with("does not exist; run `cargo build -p server --profile quick` first"));
         run("test --workspace --no-run");
         assert_eq!(refusal(), None);

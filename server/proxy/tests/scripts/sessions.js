@@ -2,7 +2,8 @@
 // Usage: node sessions.js PORT NODE_MODULES_PATH
 const assert = require("assert");
 const load = require("module").createRequire(`${process.argv[3]}/`);
-const { RedisStore } = load("connect-redis");
+// The package exports its module only to `import`, which cannot search another folder.
+const { RedisStore } = load("./connect-redis/dist/connect-redis.js");
 
 async function sessions() {
   const client = await load("redis").createClient({ url: `redis://127.0.0.1:${process.argv[2]}` }).connect();
