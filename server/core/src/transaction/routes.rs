@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 
 /// The time without any answer after which the next replica is tried.
 const SILENCE: Timeout = Timeout { min_ms: 150, commits: 3 };
+/// The cap on that time. Any replica answers within a round trip, while the faulty store of a wrong guess may itself
+/// have lengthened the commit time.
+const SILENCE_NS_MAX: u64 = 1_000 * MS;
 /// The time for which a relay is passed over after it has refused to forward a message.
 const REFUSAL_NS: u64 = 2_000 * MS;
 
@@ -55,7 +58,7 @@ struct Guess {
 
 impl Guess {
     fn is_silent(&self, now_ns: u64, commit_time: CommitTime) -> bool {
-        self.asked_ns.is_some_and(|asked_ns| now_ns >= asked_ns + SILENCE.ns(commit_time))
+        self.asked_ns.is_some_and(|asked_ns| now_ns >= asked_ns + SILENCE.ns(commit_time).min(SILENCE_NS_MAX))
     }
 
     /// Returns the first guess among the `stores` of a shard, or the one that replaces a `silent` guess.
@@ -238,5 +241,30 @@ impl Routes {
             None if guess.route.store == store => guess.asked_ns = Some(0),
             None => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::ids::NodeId;
+    use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
+    use ringkv_wire::transaction::log::AttemptId;
+
+    #[test]
+    fn long_commit_time_does_not_keep_the_messages_on_a_silent_replica() {
+        let nodes = [1, 2, 3].map(|id| NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1));
+        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 0, eventual: None };
+        let map = ClusterMap::from_members(Default::default(), &nodes, &[], &[pool]);
+        let shard = map.shards[0].id;
+        let id = AttemptId { number: 1, shard, term: 1, cluster: 0 };
+        let message = Message { from: shard, to: shard, id, body: Body::Probe };
+        let origin = Origin { store: StoreId::new(4, 0), leader_hint: None };
+        let commit_time = CommitTime::from_ns(2_000 * MS);
+        let mut routes = Routes::default();
+        let mut pick =
+            |ms| routes.pick(ms * MS, commit_time, &map, &message, origin, |_| LinkHealth::Up).unwrap().store;
+        let stores = Vec::from_iter(map.shards[0].stores());
+        assert_eq!([1, 900, 1_100, 2_200].map(&mut pick), [0, 0, 1, 2].map(|at| stores[at]));
     }
 }
