@@ -336,6 +336,27 @@ fn slow_clients_need_one_round_and_do_not_keep_out_each_other() {
 }
 
 #[test]
+fn leader_balancing_waits_for_the_end_of_a_hold() {
+    let [unheld, held] = [(); 2].map(|()| setup(1).start());
+    let preferred = held.leader(SHARD);
+    for harness in [&unheld, &held] {
+        harness.cluster.kill(preferred, false);
+        harness.write_all();
+        harness.cluster.start(preferred);
+    }
+    // Both clusters run alike, so the first shows when the second will transfer its leadership.
+    unheld.wait_until("the leader returns", || unheld.leader(SHARD) == preferred);
+    held.sleep(((unheld.cluster.exec.now_ns() - held.cluster.exec.now_ns()) / MS).saturating_sub(500));
+    let exec = held.cluster.exec.clone();
+    let delay =
+        async move |call: &Call| exec.sleep(u64::from(is_step(call, SHARD, PinStep::Resume)) * 1_500 * MS).await;
+    let reader = held.snapshot_reader();
+    held.run(async move { reader.take(PinLevel::Snapshot, delay).await }).unwrap();
+    assert_eq!(held.counter("holds"), 1);
+    held.wait_until("the leader returns", || held.leader(SHARD) == preferred);
+}
+
+#[test]
 fn expired_hold_fails_its_round() {
     write_between_the_cuts(setup(2));
 }

@@ -96,7 +96,9 @@ impl HealthHandler<'_> {
             let state = &self.shards[slot];
             let cooled_down = now.boot_ns.saturating_sub(state.replica.leader_timers.last_transfer_ns)
                 > TRANSFER_COOLDOWN_NS << state.replica.leader_timers.failed_transfers.min(6);
-            let Some(preferred) = self.next_leader(now, slot).filter(|_| cooled_down) else { continue };
+            // A new leader would fail the snapshot, after all shards have paused for it.
+            let is_held = self.consensus.holds.id_of(state.shard).is_some();
+            let Some(preferred) = self.next_leader(now, slot).filter(|_| cooled_down && !is_held) else { continue };
             let status = self.shards[slot].replica.raft.status();
             if status.peers.iter().any(|p| p.member == preferred && p.matched == status.last_index) {
                 let replica = &mut self.shards[slot].replica;

@@ -42,6 +42,8 @@ impl MembershipHandler<'_> {
                     let is_appended = self.raft().propose_internal(now, slot, EntryKind::Configuration, body.into());
                     self.counters.configurations_proposed += u64::from(is_appended);
                 }
+                // A new leader would fail the snapshot that holds the shard.
+                ReconcileStep::TransferLeader(_) if self.consensus.holds.id_of(info.id).is_some() => {}
                 ReconcileStep::TransferLeader(to) => {
                     // The voter with the longest log may have a fault.
                     let is_wanted = |member| wanted.contains(&member);
