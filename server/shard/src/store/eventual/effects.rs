@@ -222,7 +222,7 @@ impl EventualHandler<'_> {
         if read_bytes + REPLY_OVERHEAD_BYTES > MESSAGE_BYTES_MAX {
             return self.replies().reject_with(reply_to, StatusHeader { status: Status::TooLarge, ..header });
         }
-        if read_bytes > self.net.conns.max_reply_bytes(&self.env.host, reply_to.conn) {
+        if self.net.conns.is_backlogged_for(&self.env.host, reply_to.conn, read_bytes) {
             return self.replies().reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
         self.net.release(reply_to);

@@ -30,6 +30,8 @@ use std::collections::BTreeSet;
 const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
 /// Unsent bytes on one connection above which the requests for large replies are rejected as busy.
 const BACKLOG_BUSY_BYTES: usize = 8 << 20;
+/// The same for all requests. It leaves room for small replies behind the largest one.
+const BACKLOG_BYTES_MAX: usize = 2 * BACKLOG_BUSY_BYTES + limits::MESSAGE_BYTES_MAX;
 
 /// Maximum capacity reserved in advance for a connection's output buffer.
 const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
@@ -416,8 +418,9 @@ impl NetHandler<'_> {
             open.in_flight += 1;
             // The handlers of these kinds know the size of the reply, and refuse only a large one.
             let checks_backlog = matches!(message.kind, Kind::Read | Kind::Write | Kind::Query | Kind::Eventual);
+            let backlog_bytes_max = if checks_backlog { BACKLOG_BYTES_MAX } else { BACKLOG_BUSY_BYTES };
             if open.in_flight > self.env.config.limits.in_flight_requests
-                || (!checks_backlog && self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES)
+                || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > backlog_bytes_max
             {
                 self.replies().reject(reply_to, Status::Busy);
                 return None;

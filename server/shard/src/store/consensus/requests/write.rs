@@ -103,6 +103,10 @@ impl WriteHandler<'_> {
         // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
         // store.
         if let Err(results) = self.check_sessions(now, slot, reply_to, ops) {
+            let output_bytes = results.iter().map(|result| result.output.len()).sum();
+            if self.net.conns.is_backlogged_for(&self.env.host, reply_to.conn, output_bytes) {
+                return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
+            }
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.replies().send_write_reply(Some(slot), reply_to, &results);
         }

@@ -112,9 +112,19 @@ impl Conns {
         self.max_reply_bytes(host, conn) <= SMALL_REPLY_BYTES
     }
 
-    /// Returns the size of the largest read reply that the current load allows on `conn`.
+    /// Returns whether the backlog of `conn` leaves no room for a reply of `bytes`.
+    pub(crate) fn is_backlogged_for(&self, host: &SharedHost, conn: ConnId, bytes: usize) -> bool {
+        self.is_backlogged(host, conn) && bytes > self.max_reply_bytes(host, conn)
+    }
+
+    /// Returns the size of the largest reply that the store's load allows on `conn`, if that has no backlog.
+    pub(crate) fn reply_room_bytes(&self, conn: ConnId) -> usize {
+        if self.is_overloaded_for(conn) { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
+    }
+
+    /// Returns the size of the largest read reply that the store's load and the backlog of `conn` allow.
     pub(crate) fn max_reply_bytes(&self, host: &SharedHost, conn: ConnId) -> usize {
-        let max_bytes = if self.is_overloaded_for(conn) { BACKLOG_OVERLOADED_BYTES } else { usize::MAX };
+        let max_bytes = self.reply_room_bytes(conn);
         if self.unsent_bytes(host, conn) <= max_bytes.min(BACKLOG_BUSY_BYTES) {
             max_bytes
         } else if self.total_reply_bytes() <= self.buffer_bytes + MESSAGE_BYTES_MAX {

@@ -134,7 +134,7 @@ impl ReplyHandler<'_> {
         let map_bytes = if epoch < self.env.map.epoch { self.net.map_bytes().len() } else { 0 };
         // All clients ask for a new map at once, so a large one is subject to the limits on replies.
         let is_client = self.net.conns.open.get(&reply_to.conn).is_some_and(|open| open.role == Role::Client);
-        if is_client && map_bytes > self.net.conns.max_reply_bytes(&self.env.host, reply_to.conn) {
+        if is_client && map_bytes > self.net.conns.reply_room_bytes(reply_to.conn) {
             return self.reject(reply_to, Status::Busy);
         }
         self.net.conns.count_reply_bytes(reply_to.tenant, map_bytes);
