@@ -248,7 +248,7 @@ impl Store {
             eventual: Eventual::new(env.observer.is_some()),
             background: Default::default(),
             counters: Default::default(),
-            health: Health::new(now),
+            health: Health::new(now, &env),
             meter: Meter::new(now),
             events: Vec::new(),
             exit: None,

@@ -136,6 +136,12 @@ impl Monitor {
         Monitor { started_ns: now_ns, ticked_ns: now_ns, ..Monitor::default() }
     }
 
+    /// Starts the store as demoted. That lasts for as long as the store then shows signs of a fault.
+    pub fn demote(&mut self, now_ns: u64) {
+        self.demotion.held_until_ns = now_ns + DEMOTION_NS_MIN;
+        self.state.is_demoted = true;
+    }
+
     /// Returns the time of the next tick, on average in 120 ms. It coincides with Raft's heartbeats, so both share a
     /// packet. The interval is random, because a fixed one could always miss the pauses of a throttled process.
     pub fn next_tick_ns(now_ns: u64, random: u64) -> u64 {

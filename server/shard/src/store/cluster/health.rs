@@ -2,6 +2,7 @@
 //!
 //! The policies are in [`ringkv_core::leadership`] and [`ringkv_core::conditions`].
 
+use crate::store::env::Env;
 use crate::store::handlers::HealthHandler;
 use crate::store::integrity::Integrity;
 use crate::store::shard_state::TreeWriter;
@@ -74,9 +75,14 @@ pub(in crate::store) struct Health {
 }
 
 impl Health {
-    pub(in crate::store) fn new(now: Now) -> Health {
+    pub(in crate::store) fn new(now: Now, env: &Env) -> Health {
+        let mut monitor = Monitor::new(now.boot_ns);
+        // The error may recur, and the store has forgotten whether it was slow before.
+        if env.failures.reopen_ns() > 0 {
+            monitor.demote(now.boot_ns);
+        }
         Health {
-            monitor: Monitor::new(now.boot_ns),
+            monitor,
             conditions: Conditions::default(),
             synced_ns: None,
             is_ready: false,

@@ -1,7 +1,7 @@
 //! Waiting heals whatever a restart would heal. No test here restarts a node after its fault has ended.
 
 use super::wait_for_status;
-use crate::harness::{Harness, KEYS, Setup};
+use crate::harness::{Harness, KEYS, SHARD, Setup};
 use ringkv_storage::disk::fault::{Fault, Injection};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 
@@ -29,6 +29,17 @@ fn heal(harness: &Harness) {
     wait_for_status(harness, "healthy");
     harness.read_all();
     harness.write_all();
+}
+
+#[test]
+fn leader_does_not_return_at_once_to_a_store_that_has_reopened() {
+    let harness = start(Setup::default());
+    let preferred = harness.leader(SHARD);
+    harness.disk(preferred).inject(Injection { path: "/log/".into(), skip: 0, fault: Fault::TornWrite });
+    harness.write_all();
+    harness.wait_until("the store has reopened", || harness.counter("failed") == 1 && !harness.has_failed(preferred));
+    assert!(!harness.poll(8_000, || harness.leader(SHARD) == preferred));
+    harness.wait_until("the leader returns", || harness.leader(SHARD) == preferred);
 }
 
 #[test]
