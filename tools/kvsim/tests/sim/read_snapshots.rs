@@ -335,25 +335,43 @@ fn slow_clients_need_one_round_and_do_not_keep_out_each_other() {
     harness.check_history();
 }
 
-#[test]
-fn leader_balancing_waits_for_the_end_of_a_hold() {
-    let [unheld, held] = [(); 2].map(|()| setup(1).start());
-    let preferred = held.leader(SHARD);
-    for harness in [&unheld, &held] {
-        harness.cluster.kill(preferred, false);
-        harness.write_all();
-        harness.cluster.start(preferred);
-    }
+/// Takes a slow snapshot `lead_ms` before `cause` would change the leader. The snapshot must need only one round.
+fn hold_during_a_transfer(nodes: usize, lead_ms: u64, cause: impl Fn(&Harness)) {
+    let [unheld, held] = [(); 2].map(|()| Setup { nodes, ..setup(1) }.start());
+    cause(&unheld);
+    cause(&held);
+    let leader = held.leader(SHARD);
     // Both clusters run alike, so the first shows when the second will transfer its leadership.
-    unheld.wait_until("the leader returns", || unheld.leader(SHARD) == preferred);
-    held.sleep(((unheld.cluster.exec.now_ns() - held.cluster.exec.now_ns()) / MS).saturating_sub(500));
+    unheld.wait_until("the leader changes", || unheld.leader(SHARD) != leader);
+    let transfer_in_ms = (unheld.cluster.exec.now_ns() - held.cluster.exec.now_ns()) / MS;
+    held.sleep(transfer_in_ms.checked_sub(lead_ms).expect("the hold must begin before the transfer"));
     let exec = held.cluster.exec.clone();
     let delay =
         async move |call: &Call| exec.sleep(u64::from(is_step(call, SHARD, PinStep::Resume)) * 1_500 * MS).await;
     let reader = held.snapshot_reader();
     held.run(async move { reader.take(PinLevel::Snapshot, delay).await }).unwrap();
     assert_eq!(held.counter("holds"), 1);
-    held.wait_until("the leader returns", || held.leader(SHARD) == preferred);
+    held.wait_until("the leader changes", || held.leader(SHARD) == unheld.leader(SHARD));
+}
+
+#[test]
+fn leader_balancing_waits_for_the_end_of_a_hold() {
+    hold_during_a_transfer(3, 500, |harness| {
+        let preferred = harness.leader(SHARD);
+        harness.cluster.kill(preferred, false);
+        harness.write_all();
+        harness.cluster.start(preferred);
+    });
+}
+
+#[test]
+fn leader_of_a_draining_node_waits_for_the_end_of_a_hold() {
+    // An earlier hold would delay the joint configuration, which precedes the transfer.
+    hold_during_a_transfer(4, 20, |harness| {
+        harness.write_all();
+        let leader = harness.view(harness.leader(SHARD)).unwrap().id.node;
+        harness.admin(AdminCommand::Drain(leader));
+    });
 }
 
 #[test]

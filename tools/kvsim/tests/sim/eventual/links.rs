@@ -3,7 +3,10 @@
 use crate::harness::eventual::DETECTION_MS;
 use crate::harness::{Harness, MS, Setup};
 use kvsim::faults::lasting::LastingFault;
+use kvsim::plan::SLOW_BYTES_PER_S;
+use kvsim::workload::eventual::EventualKey;
 use kvsim::world::net::PacketFilter;
+use ringkv_shard::config::StoreLimits;
 use ringkv_wire::ids::NodeId;
 
 fn drop_large_packets(harness: &Harness, from: NodeId, to: NodeId, is_on: bool) {
@@ -27,6 +30,37 @@ fn write_does_not_wait_for_an_owner_behind_a_stalled_link() {
     assert!(harness.counter("hints_stored") >= 20);
     drop_large_packets(&harness, coordinator, stalled, false);
     harness.verify();
+}
+
+/// A refusal waits behind the unsent replies like any other reply, and its retry may then meet the next large one.
+#[test]
+fn only_large_reads_are_refused_while_large_replies_are_being_sent() {
+    let harness = Setup { limits: StoreLimits::default(), ..Setup::eventual() }.start();
+    let [coordinator, _, _] = harness.owners();
+    let [small, large] = ["small", "large"].map(|name| harness.key(name).via(coordinator).r(1).timeout_ms(20_000));
+    harness.add_sibling(&small, "v");
+    harness.add_sibling(&large, &"x".repeat(900 << 10));
+    harness.sleep(1_000);
+    harness.cluster.net.set_bandwidth(Some(SLOW_BYTES_PER_S));
+    let start_read = |key: &EventualKey| {
+        let key = key.clone();
+        let read = harness.spawn(async move { key.get().await });
+        harness.sleep(2);
+        read
+    };
+    let refusals = || harness.cluster.running_counter("busy");
+    let mut reads = Vec::new();
+    while refusals() == 0 {
+        assert!(reads.len() < 32, "the replies must form a backlog");
+        reads.push(start_read(&large));
+    }
+    reads.push(start_read(&small));
+    assert_eq!(refusals(), 1);
+    reads.push(start_read(&large));
+    assert_eq!(refusals(), 2, "the backlog must have lasted");
+    for read in reads {
+        harness.wait_for(read).unwrap();
+    }
 }
 
 #[test]
