@@ -22,7 +22,7 @@ jobs:
     outputs:
       scripts: ${{ steps.select.outputs.scripts }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: select
@@ -51,12 +51,12 @@ jobs:
       # The runners lack cgroup version 1, and their containers cannot pass a controller of version 2 to a child.
       ALLOW_SKIPS: a file system of the type cgroup,a memory cgroup,the kind quota
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           # The upgrades build the previous release from the history. A depth of 0 fetches all of it.
           fetch-depth: ${{ startsWith(matrix.script, 'long') && '0' || '1' }}
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - name: Install the toolchain
@@ -64,7 +64,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup toolchain install
           apt-get update -qq
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
@@ -77,7 +77,7 @@ jobs:
       - run: .ci/${{ matrix.script }}
       - name: Keep the coverage report and the files of failed chaos rounds
         if: ${{ !cancelled() }}
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.script }}
           path: |
@@ -90,11 +90,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install
-      - run: cargo install --locked --debug cargo-deny@0.19.0
+      - run: cargo install --locked --debug cargo-deny@0.22.3
       - run: cargo deny --locked check advisories
 
   client:
@@ -106,7 +106,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install
@@ -124,12 +124,12 @@ jobs:
     timeout-minutes: 90
     container: rust:1.100-bookworm
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install
       - run: .ci/artifacts
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ringkv-${{ runner.arch }}
           path: target/artifacts
