@@ -21,10 +21,10 @@ start_docker() {
         docker import --change 'ENV PATH=/usr/sbin:/usr/bin:/sbin:/bin' - debian:bookworm-slim
 }
 
-# stand_in_for_rust bin|old-bin: makes the next build of the Dockerfile use these programs.
+# stand_in_for_rust bin|old-bin SOURCES: makes the next build of the Dockerfile in SOURCES use these programs.
 stand_in_for_rust() {
     local image
-    image=$(awk '$1 == "FROM" { print $2; exit }' "$root/tools/packaging/Dockerfile")
+    image=$(awk '$1 == "FROM" { print $2; exit }' "$2/tools/packaging/Dockerfile")
     docker build --quiet --tag "$image" --file - "$lab/$1" <<'EOF'
 FROM debian:bookworm-slim
 COPY kvnode kvctl kvproxy /programs/
@@ -34,7 +34,7 @@ EOF
 
 # The previous release gets a tag of its own, because the current files keep its version number until the next release.
 build_old_image() {
-    stand_in_for_rust old-bin
+    stand_in_for_rust old-bin "$lab/release"
     docker build --quiet --file "$lab/release/tools/packaging/Dockerfile" --tag ringkv:before "$lab/release"
 }
 
@@ -42,6 +42,6 @@ build_old_image() {
 with_old_image() { sed 's/image: ringkv:.*/image: ringkv:before/' "$lab/release/tools/packaging/$1"; }
 
 build_image() {
-    stand_in_for_rust bin
+    stand_in_for_rust bin "$root"
     follow laptop 'docker build' 's/docker build/& --quiet/'
 }
