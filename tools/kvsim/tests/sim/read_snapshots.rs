@@ -349,7 +349,7 @@ fn hold_during_a_transfer(nodes: usize, lead_ms: u64, cause: impl Fn(&Harness)) 
     let delay =
         async move |call: &Call| exec.sleep(u64::from(is_step(call, SHARD, PinStep::Resume)) * 1_500 * MS).await;
     let reader = held.snapshot_reader();
-    held.run(async move { reader.take(PinLevel::Snapshot, delay).await }).unwrap();
+    held.run(async move { reader.take(PinLevel::Snapshot, delay).await }).expect("the snapshot must succeed");
     assert_eq!(held.counter("holds"), 1);
     held.wait_until("the leader changes", || held.leader(SHARD) == unheld.leader(SHARD));
 }
