@@ -92,10 +92,12 @@ proptest! {
         map.shards.iter().flat_map(|s| &s.replicas).for_each(|r| *held.entry(r.store.node).or_default() += 1);
         // A node holds at most one replica per shard, so shares are exact only if no node's share exceeds that.
         if weights.iter().all(|&w| usize::from(w) * 2 <= total) {
-            for (member, weight) in members.iter().zip(&weights) {
-                let got = held[&member.id] * total;
-                let fair = 512 * usize::from(*weight);
-                prop_assert!(got.abs_diff(fair) <= total, "{} holds {}: {:?}", member.id, held[&member.id], weights);
+            // Sainte-Laguë: no node has a stronger claim to another replica than any node has to its last one. A large
+            // node may still be more than 1 from its exact share, if the shares of the small ones all round one way.
+            for (giver, taker) in members.iter().flat_map(|giver| members.iter().map(move |taker| (giver, taker))) {
+                let last = (2 * held[&giver.id] - 1) * usize::from(taker.weight);
+                let next = (2 * held[&taker.id] + 1) * usize::from(giver.weight);
+                prop_assert!(last <= next, "{} should give a replica to {}: {:?}", giver.id, taker.id, held);
             }
         }
     }
