@@ -86,7 +86,7 @@ pub fn range_start(range: u32, shard_bits: u8) -> Position {
 /// Returns the replicas of each shard of `pool`, by range index. The first replica of a shard is its preferred leader.
 ///
 /// Each shard gets `pool.replicas` distinct nodes, or all usable nodes if there are fewer. The nodes are in distinct
-/// racks if there are enough racks. Replica counts are proportional to total weight, to within 1, as far as those
+/// racks if there are enough racks. Replica counts follow total weight by the Sainte-Laguë method, as far as those
 /// constraints allow. The stores of a node differ by at most 1 replica, and leaders are balanced to within 1.
 ///
 /// # Panics
