@@ -2,7 +2,7 @@
 //!
 //! It reads the source tree as text and reports:
 //!
-//! - a product or a guide that exceeds its ceiling;
+//! - a product that exceeds its ceiling;
 //! - files, functions, comment lines and Markdown lines that are too long;
 //! - too many crates in the README's build, and too many methods or files of `Store` or `Session`;
 //! - packed bindings, such as `let (a, b) = (x, y);`;
@@ -13,7 +13,7 @@
 //! - repository paths in Markdown files, and pages of `docs` in other files, that do not exist;
 //! - paths and registry hosts that are specific to one machine.
 //!
-//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints the sizes and their ceilings.
+//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints the product's size and its ceiling.
 //! Each rule has a canary test: a known-bad input that the rule must report.
 
 mod functions;
@@ -25,7 +25,7 @@ mod rules;
 mod tokens;
 mod tree;
 
-pub use rules::ceilings::{Size, sizes};
+pub use rules::ceilings::{PRODUCT_TOKENS_MAX, product_tokens};
 pub use tree::{File, Tree};
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The `tidy [ROOT]` command, which checks a source tree, and prints the findings and the sizes that have a ceiling.
+//! The `tidy [ROOT]` command, which checks a source tree, and prints the findings and the product's size.
 //!
 //! The exit status is 1 if there are findings, and 2 if the tree cannot be read.
 
@@ -21,9 +21,7 @@ fn main() -> ExitCode {
     for finding in &findings {
         println!("{finding}");
     }
-    for size in tidy::sizes(&tree) {
-        println!("tidy: {size}");
-    }
+    println!("tidy: {} tokens in the product, of at most {}", tidy::product_tokens(&tree), tidy::PRODUCT_TOKENS_MAX);
     println!("tidy: {} findings", findings.len());
     if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
