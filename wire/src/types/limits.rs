@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The highest protocol version that this build supports.
-pub const VERSION: u16 = 13;
+pub const VERSION: u16 = 14;
 /// The lowest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 12;
 /// The lowest version of a cluster map that this build decodes. The log of the meta group may hold maps from before the

@@ -60,9 +60,9 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
 
     let (code, log) = Node::spawn(&env, &[&limited[..], &["--stores", "2"]].concat()).wait();
     assert_eq!(read_identity(&env.data_dir()).unwrap().unwrap().stores, 1, "a refused start added a store");
-    let expected = "uses protocol version 13, but the node supports only versions 12 to 12; upgrade the node";
+    let expected = "uses protocol version 14, but the node supports only versions 12 to 12; upgrade the node";
     assert!(code == 3 && log.contains(expected), "{code}: {log}");
-    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 12 to 13");
+    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 12 to 14");
     let _node = Node::start(&env, &[]);
     assert!(env.client().get("key").wait().unwrap().is_some());
 }

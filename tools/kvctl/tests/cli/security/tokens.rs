@@ -100,9 +100,9 @@ fn unsecured_cluster_has_no_tokens_and_node_list_shows_the_versions() {
     cluster.ok("cluster init --nodes 2 --shards 2");
     cluster.fails("token create app --grant read", 1, &["not secured"]);
     let list = cluster.wait("node list", 0, |_| true);
-    assert_eq!((&list["protocol"], column(&list["nodes"], "protocol")), (&12.into(), vec![13.into(), 12.into()]));
-    assert!(cluster.run("node list").stdout.contains("version 12. It moves to version 13 after the upgrade of n2."));
+    assert_eq!((&list["protocol"], column(&list["nodes"], "protocol")), (&12.into(), vec![14.into(), 12.into()]));
+    assert!(cluster.run("node list").stdout.contains("version 12. It moves to version 14 after the upgrade of n2."));
     cluster.kill(2);
     cluster.start(2);
-    cluster.wait("node list", 0, |list| list["protocol"] == 13);
+    cluster.wait("node list", 0, |list| list["protocol"] == 14);
 }

@@ -74,7 +74,7 @@ fn node_that_is_too_old_can_neither_start_nor_join() {
     let joiner = NodeInfo::new(NodeId(4), "old:7400".parse().unwrap(), 1);
     let profile = NodeInfo { versions: (VERSION_MIN, VERSION_MIN), ..joiner }.profile();
     let refusal = harness.try_admin(Command::Join(profile)).unwrap_err();
-    assert!(refusal.contains("uses protocol version 13, but the node supports only versions 12 to 12"), "{refusal}");
+    assert!(refusal.contains("uses protocol version 14, but the node supports only versions 12 to 12"), "{refusal}");
     harness.restart_with(0, VERSION);
     harness.verify();
 }
