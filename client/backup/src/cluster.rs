@@ -136,6 +136,7 @@ impl Cluster {
                 && draft.started_ms.abs_diff(self.clock.now_ms()) < RESUME_AGE_MS_MAX
         };
         let name = id.pending_file();
+        // The pending files of format 1 have other fields.
         Ok(unless_damaged(repository.get_json(&name).await)?.filter(fits).map(|_| id))
     }
 

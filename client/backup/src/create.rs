@@ -22,7 +22,7 @@ use crate::layer::{DATA, verify_layer};
 use crate::manifest::{BackupId, FORMAT, Layer, Level, LogCursor, Manifest, Quality, Unit, UnitList};
 use crate::prune;
 use crate::reporter::{Phase, Reporter};
-use crate::repository::{Damaged, Full, Repository, is_unusable, unless_damaged};
+use crate::repository::{Damaged, Full, Repository, unless_damaged};
 use crate::{Jobs, refused};
 use unit::UnitWriter;
 
@@ -87,10 +87,10 @@ pub(crate) async fn begin(
 ) -> anyhow::Result<()> {
     repository.put(&id.permit_file(), Vec::new()).await?;
     let head = match base {
-        Some(base) => unless_unusable_base(repository.manifest_head(base).await, reporter)?,
+        Some(base) => unless_damaged_base(repository.manifest_head(base).await, reporter)?,
         None => None,
     };
-    let head = head.filter(|head| head.cluster == plan.draft.cluster);
+    let head = head.filter(|head| head.format > 1 && head.cluster == plan.draft.cluster);
     let has_base = head.is_some();
     plan.base = head.map(|head| UnitList { units: head.units, unit_list: head.unit_list }).unwrap_or_default();
     repository.put_json(&id.pending_file(), &plan).await?;
@@ -115,14 +115,12 @@ struct Cursors {
     units: Vec<Vec<(u32, LogCursor)>>,
 }
 
-fn unless_unusable_base<T: Default>(read: anyhow::Result<T>, reporter: &dyn Reporter) -> anyhow::Result<T> {
-    match read {
-        Err(error) if is_unusable(&error) => {
-            reporter.warn(&format!("writing a full backup, because the previous one cannot be used: {error}"));
-            Ok(T::default())
-        }
-        read => read,
-    }
+fn unless_damaged_base<T: Default>(read: anyhow::Result<T>, reporter: &dyn Reporter) -> anyhow::Result<T> {
+    read.or_else(|error| {
+        let damage = error.downcast::<Damaged>()?;
+        reporter.warn(&format!("the previous backup is damaged: {damage}; writing a full backup"));
+        Ok(T::default())
+    })
 }
 
 /// Returns the plan of the unfinished backup `id`.
@@ -153,7 +151,7 @@ pub(crate) async fn write(
     (part, jobs): (Part, &Jobs),
 ) -> anyhow::Result<Written> {
     let write = async {
-        let base = unless_unusable_base(std::mem::take(&mut plan.base).read(repository).await, &*jobs.reporter)?;
+        let base = unless_damaged_base(std::mem::take(&mut plan.base).read(repository).await, &*jobs.reporter)?;
         let repository = repository.clone();
         let reporter = jobs.reporter.clone();
         let read_bytes = AtomicU64::new(0);

@@ -1,5 +1,6 @@
 //! The manifest, which describes a complete backup.
 
+pub(crate) mod format_1;
 mod id;
 mod unit_list;
 
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::layer::record::Record;
 
-/// The version of the format that this build reads and writes.
+/// The version of the format that this build writes. It also reads the earlier ones.
 pub const FORMAT: u32 = 3;
 /// The folder of the manifests and pending files.
 pub const BACKUPS: &str = "backups";
@@ -33,9 +34,10 @@ pub struct Manifest {
     pub cluster: String,
     /// The cluster's time when the backup began, Unix ms.
     pub started_ms: u64,
-    /// A time that no write in the backup follows, Unix ms.
+    /// A time that no write in the backup follows, Unix ms. The formats before 3 have only `started_ms`.
+    #[serde(default)]
     pub as_of_ms: u64,
-    /// The cluster's settings.
+    /// The cluster's settings. Format 1 has none of them.
     pub settings: SettingsChange,
     /// The hashes and the grants of the cluster's tokens, if the backup's credential could list them.
     pub tokens: Option<Vec<TokenInfo>>,
@@ -54,7 +56,7 @@ pub struct Manifest {
     /// The units. Those with a slice of a keyspace cover the ring exactly once.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<Unit>,
-    /// The layer that stores the units.
+    /// The layer in which format 3 stores the units.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unit_list: Option<Layer>,
 }
@@ -64,7 +66,8 @@ pub struct Manifest {
 pub struct Settings {
     /// The ID in the old cluster.
     pub id: u32,
-    /// The ID of its pool in the old cluster.
+    /// The ID of its pool in the old cluster, or 0 in format 1.
+    #[serde(default)]
     pub pool: u8,
     /// The keyspace's name.
     pub name: String,
@@ -84,7 +87,7 @@ pub struct Settings {
 pub enum Level {
     /// An earlier state, from a replica without a leader or from the previous backup. It may lack acknowledged writes.
     Stale,
-    /// A paged scan, which may have torn an atomic command. Only live exports have this level.
+    /// A paged scan, which may have torn an atomic command. Only format 1 and live exports have this level.
     Scan,
     /// One instant of the shard during the backup.
     Shard,
@@ -235,7 +238,7 @@ pub struct Layer {
     pub records: u64,
     /// The size of its files.
     pub bytes: u64,
-    /// The CRC-32C of its encoded records. A layer that release 0.3 has taken over from format 2 has none.
+    /// The CRC-32C of its encoded records. The formats before 3 have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksum: Option<u32>,
 }
@@ -250,6 +253,9 @@ pub struct Content {
     /// Whether both numbers are only upper bounds, because a change log does not tell which keys are new.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_bound: bool,
+    /// Before format 3, the hash of the encoded records in key order, in hexadecimal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sha256: Option<String>,
 }
 
 impl Content {
@@ -350,6 +356,7 @@ impl Manifest {
     }
 
     /// Returns whether the backup may hold only a part of a transaction, because its shards are of different instants.
+    /// The level `scan` is from a release without transactions.
     pub fn may_be_torn(&self) -> bool {
         matches!(self.level().0, Level::Stale | Level::Shard)
     }

@@ -9,7 +9,7 @@ use anyhow::Context;
 
 use crate::manifest::{BACKUPS, BackupId, Level, Quality};
 use crate::reporter::Reporter;
-use crate::repository::{Catalog, Damaged, Full, Outdated, Repository, is_unusable, unless_damaged};
+use crate::repository::{Catalog, Damaged, Full, Repository, unless_damaged};
 use crate::{Jobs, refused};
 use scrub::Scrubber;
 pub(crate) use sweep::idle;
@@ -72,11 +72,6 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
         let now_ms = *newest_ms.get_or_insert(started_ms);
         let stays = undamaged < retention.newest || now_ms.saturating_sub(started_ms) < retention.within_ms;
         let manifest = match manifest {
-            Err(error) if error.is::<Outdated>() => {
-                jobs.reporter.warn(&error.to_string());
-                kept.insert(id);
-                continue;
-            }
             Err(error) if error.is::<Damaged>() && !stays => continue,
             read => read.with_context(|| advice(id))?,
         };
@@ -194,7 +189,7 @@ pub async fn delete(repository: &Repository, id: BackupId, is_forced: bool, jobs
             Ok(Some(manifest)) if Some(manifest.quality(&scrubber.damaged)) >= own => {
                 may_go = Some(scrubber.read_all(other, &manifest).await?) >= own;
             }
-            Err(error) if !is_unusable(&error) => return Err(error),
+            Err(error) if !error.is::<Damaged>() => return Err(error),
             _ => {}
         }
     }

@@ -17,7 +17,6 @@ use ring::digest::{self, SHA256};
 use tokio::sync::RwLock;
 
 use crate::location::Location;
-use crate::manifest::BackupId;
 
 /// The largest file, and the largest content of a segment, in bytes. A record merges at most 9 objects of 16 MiB.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -28,14 +27,6 @@ const TRAILER_BYTES: usize = 66;
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Damaged(pub String);
-
-/// The error for a backup in format 1 or 2.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "backup {0} is from release 0.1 or 0.2, which this kvctl cannot read; restore it with release 0.3 and back up that \
-     cluster, or remove it with `kvctl backup delete --force`"
-)]
-pub struct Outdated(pub BackupId);
 
 /// The error for a location that has no space for a file.
 #[derive(Debug, thiserror::Error)]
@@ -50,11 +41,6 @@ pub fn damaged(name: &str, problem: impl fmt::Display) -> anyhow::Error {
 /// Treats a damaged file as a missing one.
 pub(crate) fn unless_damaged<T>(read: anyhow::Result<Option<T>>) -> anyhow::Result<Option<T>> {
     read.or_else(|error| if error.is::<Damaged>() { Ok(None) } else { Err(error) })
-}
-
-/// Returns whether `error` means that a backup cannot be used, and not that the location has failed.
-pub fn is_unusable(error: &anyhow::Error) -> bool {
-    error.is::<Damaged>() || error.is::<Outdated>()
 }
 
 pub(crate) fn too_large(name: &str) -> anyhow::Error {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use ring::digest::{self, SHA256};
 use ringkv::Part;
 use ringkv_admin::text::count;
 use ringkv_wire::ids::Position;
@@ -104,10 +105,17 @@ pub(crate) async fn verify_slice(
     let expected = &slice.content;
     let mut records = Merge::open(repository, slice).await?;
     let mut found = Content::default();
+    let mut digest = expected.sha256.as_ref().map(|_| digest::Context::new(&SHA256));
     while let Some(record) = records.next().await? {
         found.add(&record);
+        if let Some(digest) = &mut digest {
+            let mut encoded = Vec::new();
+            record.encode(&mut encoded);
+            digest.update(&encoded);
+        }
         reporter.advance(1);
     }
+    found.sha256 = digest.map(|digest| ringkv_wire::hex::encode(digest.finish().as_ref()));
     let is_within_bounds = found.keys <= expected.keys && found.version_max <= expected.version_max;
     if found == *expected || (expected.is_bound && is_within_bounds) {
         return Ok(found.keys);

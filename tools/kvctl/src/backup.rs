@@ -18,7 +18,7 @@ use ringkv_backup::cluster::{BackupOptions, Cluster, SnapshotUse};
 use ringkv_backup::create::Written;
 use ringkv_backup::manifest::{BackupId, Manifest, Quality, Reading};
 use ringkv_backup::prune::{self, Pruned, Retention};
-use ringkv_backup::repository::{Damaged, Key, Outdated, Repository, is_unusable};
+use ringkv_backup::repository::{Damaged, Key, Repository};
 use ringkv_backup::restore::{Conflict, Restore, RestoreOptions, Scope, Totals};
 use ringkv_backup::verify::verify;
 use ringkv_backup::{Jobs, location};
@@ -64,7 +64,7 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
             })
         }
     };
-    let is_refusal = |error: &anyhow::Error| is_unusable(error) || error.is::<Conflict>();
+    let is_refusal = |error: &anyhow::Error| error.is::<Damaged>() || error.is::<Conflict>();
     result.map_err(|error| if is_refusal(&error) { refused(format!("{error:#}")) } else { error })
 }
 
@@ -192,10 +192,6 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
                     json["state"] = "damaged".into();
                 }
                 (json, cells.map(ToString::to_string))
-            }
-            Err(error) if error.is::<Outdated>() => {
-                causes += &format!("\n{error}");
-                (state_json(id, "outdated"), ["-"; 5].map(String::from))
             }
             Err(error) if !error.is::<Damaged>() => return Err(error),
             other => (state_json(id, if other.is_ok() { "unfinished" } else { "damaged" }), ["-"; 5].map(String::from)),

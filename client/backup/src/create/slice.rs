@@ -149,7 +149,7 @@ impl SliceWriter<'_> {
         if sorted.is_empty() {
             return Ok(());
         }
-        let mut content = Content { is_bound: true, ..slice.content.clone() };
+        let mut content = Content { is_bound: true, sha256: None, ..slice.content.clone() };
         let mut writer = self.new_layer();
         for record in sorted.values() {
             // The log does not tell whether a put has added its key.

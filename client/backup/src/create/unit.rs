@@ -143,7 +143,7 @@ impl UnitWriter {
             return Some(slice);
         }
         let filter = Some(Filter { keyspace: keyspace.id, routing: keyspace.routing, range: unit.range });
-        let content = Content { is_bound: true, ..slice.content };
+        let content = Content { is_bound: true, sha256: None, ..slice.content };
         keyspace.eventual.is_none().then_some(Slice { filter, content, ..slice })
     }
 

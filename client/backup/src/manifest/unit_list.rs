@@ -14,7 +14,7 @@ const KIND: &str = "list";
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct UnitList {
-    /// The units themselves, as in a pending file of release 0.3 whose base has format 2.
+    /// The units of the formats before 3.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<Unit>,
     /// A layer whose values are units in JSON.

@@ -10,15 +10,18 @@ use serde::Deserialize;
 use crate::create::{heartbeat_file, units_folder};
 use crate::layer::DATA;
 use crate::manifest::{BACKUPS, BackupId, Layer, UnitList};
-use crate::repository::{Catalog, Damaged, Outdated, Repository, unless_damaged};
+use crate::repository::{Catalog, Damaged, Repository, unless_damaged};
 
 /// The number of times that a sweep tries to get a stable view of the backups.
 const ATTEMPTS: usize = 10;
 
-/// The part of a pending file that refers to layers.
+/// The layers to which a pending file refers: `layers` in format 1, its `units` in format 2, and then its `base`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct References {
+    layers: Vec<String>,
+    #[serde(flatten)]
+    own: UnitList,
     base: UnitList,
 }
 
@@ -51,7 +54,7 @@ pub async fn sweep(repository: &Repository) -> anyhow::Result<u64> {
     let ended = repository.catalog().await?.complete;
     // The folders are listed first, so the pending file of each one is older than the view of the mark.
     let folders = repository.list(DATA).await?;
-    let Marks { catalog, used } = mark(repository, &folders).await?;
+    let Marks { catalog, used } = mark(repository).await?;
     let mut by_writer = BTreeMap::<BackupId, Vec<&String>>::new();
     for folder in folders.difference(&used) {
         Layer::writer(folder).into_iter().for_each(|id| by_writer.entry(id).or_default().push(folder));
@@ -76,7 +79,7 @@ pub async fn sweep(repository: &Repository) -> anyhow::Result<u64> {
     delete_leftovers(repository, &catalog).await.map(|()| freed_bytes)
 }
 
-/// Counts the lists of units that the processes of backup `id` have written.
+/// Counts the lists of units that the processes of backup `id` have written. The formats before 3 have none.
 fn count_lists(folders: &BTreeSet<String>, id: BackupId) -> usize {
     let prefix = id.to_string();
     let own = folders.range(prefix.clone()..).take_while(|folder| folder.starts_with(&prefix));
@@ -105,11 +108,11 @@ struct Marks {
 
 /// A reference passes from a manifest to a pending file and on to the next manifest, and a listing is not atomic. The
 /// result therefore counts only if the listings before and after it are equal.
-async fn mark(repository: &Repository, folders: &BTreeSet<String>) -> anyhow::Result<Marks> {
+async fn mark(repository: &Repository) -> anyhow::Result<Marks> {
     let mut damage = None;
     for _ in 0..ATTEMPTS {
         let catalog = repository.catalog().await?;
-        match used_layers(repository, &catalog, folders).await {
+        match used_layers(repository, &catalog).await {
             Ok(used) if repository.catalog().await? == catalog => return Ok(Marks { catalog, used }),
             Ok(_) => damage = None,
             // Another command may have deleted a backup, or a backup may be about to give up its base.
@@ -120,30 +123,21 @@ async fn mark(repository: &Repository, folders: &BTreeSet<String>) -> anyhow::Re
     damage.map_or_else(|| bail!("other commands keep changing the location, so no space was freed; run a prune"), Err)
 }
 
-async fn used_layers(
-    repository: &Repository,
-    catalog: &Catalog,
-    folders: &BTreeSet<String>,
-) -> anyhow::Result<BTreeSet<String>> {
+async fn used_layers(repository: &Repository, catalog: &Catalog) -> anyhow::Result<BTreeSet<String>> {
     let advice = |id| format!("no space was freed; if backup {id} is damaged, remove it with `kvctl backup delete`");
     let mut used = BTreeSet::new();
     for &id in &catalog.complete {
-        match repository.manifest(id).await {
-            Ok(Some(manifest)) => used.extend(manifest.layers().chain(&manifest.unit_list).map(|it| it.name.clone())),
-            Ok(None) => {}
-            // Release 0.3 can still restore this backup, which may need any layer that is not newer.
-            Err(error) if error.is::<Outdated>() => {
-                used.extend(folders.iter().filter(|folder| Layer::writer(folder) <= Some(id)).cloned())
-            }
-            Err(error) => return Err(error.context(advice(id))),
-        }
+        let Some(manifest) = repository.manifest(id).await.with_context(|| advice(id))? else { continue };
+        used.extend(manifest.layers().chain(&manifest.unit_list).map(|layer| layer.name.clone()));
     }
     for &id in &catalog.pending {
         let references = repository.get_json(&id.pending_file()).await.with_context(|| advice(id))?;
-        let References { base } = references.unwrap_or_default();
-        used.extend(base.unit_list.iter().map(|list| list.name.clone()));
-        let slices = base.read(repository).await.with_context(|| advice(id))?.into_iter().flat_map(|unit| unit.slices);
-        used.extend(slices.flat_map(|slice| slice.layers).map(|layer| layer.name));
+        let References { layers, own, base } = references.unwrap_or_default();
+        used.extend(layers.into_iter().chain(base.unit_list.iter().map(|list| list.name.clone())));
+        for list in [own, base] {
+            let slices = list.read(repository).await.with_context(|| advice(id))?.into_iter().flat_map(|it| it.slices);
+            used.extend(slices.flat_map(|slice| slice.layers).map(|layer| layer.name));
+        }
     }
     Ok(used)
 }

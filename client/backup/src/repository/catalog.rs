@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Damaged, Outdated, Repository, damaged, is_unusable, unless_damaged};
-use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList};
+use super::{Damaged, Repository, damaged, unless_damaged};
+use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList, format_1};
 use crate::refused;
 use crate::reporter::Reporter;
 
@@ -99,7 +99,7 @@ impl Repository {
             match self.manifest_head(id).await {
                 Ok(Some(head)) if head.state_ms() <= time_ms => return Ok(id),
                 // An older backup must not silently take the place of the one that was asked for.
-                Err(error) if id.started_ms <= time_ms || !is_unusable(&error) => return Err(error),
+                Err(error) if !error.is::<Damaged>() || id.started_ms <= time_ms => return Err(error),
                 _ => {}
             }
         }
@@ -107,9 +107,6 @@ impl Repository {
     }
 
     /// Returns the manifest of `id`, or `None` if it has none.
-    ///
-    /// # Errors
-    /// [`Damaged`] or [`Outdated`] if the manifest cannot be used.
     pub async fn manifest(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
         let Some(mut manifest) = self.manifest_head(id).await? else { return Ok(None) };
         let list = UnitList { units: std::mem::take(&mut manifest.units), unit_list: manifest.unit_list.clone() };
@@ -127,16 +124,18 @@ impl Repository {
         Ok(self.get(&id.permit_file()).await?.is_none() || self.manifest_head(id).await?.is_none())
     }
 
-    /// Like [`Repository::manifest`], but reads only one file, which has no units.
+    /// Like [`Repository::manifest`], but reads only one file. In format 3, that has no units.
     pub(crate) async fn manifest_head(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
         let name = &id.manifest_file();
         let Some(body) = self.get(name).await? else { return Ok(None) };
-        ensure!(format_of(name, &body)? == FORMAT, Outdated(id));
-        parse(name, &body).map(Some)
+        match format_of(name, &body)? {
+            1 => Ok(Some(parse::<format_1::Manifest>(name, &body)?.upgrade(id))),
+            _ => parse(name, &body).map(Some),
+        }
     }
 
     /// Returns the ID of the cluster that owns the location, or `None` for an unused location. Without an intact owner
-    /// file, that is the cluster of the newest intact manifest.
+    /// file, as in format 1, that is the cluster of the newest intact manifest.
     ///
     /// # Errors
     /// [`Damaged`] if none of these files can be read, which usually means that the key is wrong.
@@ -156,8 +155,7 @@ impl Repository {
     /// Returns whether the location has a backup of `cluster`.
     pub(crate) async fn has_backup_of(&self, cluster: &str) -> anyhow::Result<bool> {
         for id in self.catalog().await?.complete.into_iter().rev() {
-            let writer: Option<Owner> = unless_damaged(self.get_json(&id.manifest_file()).await)?;
-            if writer.is_some_and(|writer| writer.cluster == cluster) {
+            if unless_damaged(self.manifest_head(id).await)?.is_some_and(|manifest| manifest.cluster == cluster) {
                 return Ok(true);
             }
         }
@@ -205,7 +203,8 @@ fn format_of(name: &str, body: &[u8]) -> anyhow::Result<u32> {
     struct Header {
         format: Option<u32>,
     }
-    let format = parse::<Header>(name, body)?.format.unwrap_or(FORMAT);
-    ensure!(format <= FORMAT, "{name} has the format {format}, but this kvctl reads only {FORMAT}; use a newer kvctl");
-    Ok(format)
+    match parse::<Header>(name, body)?.format.unwrap_or(FORMAT) {
+        format @ 1..=FORMAT => Ok(format),
+        format => bail!("{name} has the format {format}, but this kvctl reads only 1 to {FORMAT}; use a newer kvctl"),
+    }
 }

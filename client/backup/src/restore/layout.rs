@@ -38,7 +38,9 @@ impl Layout {
     fn neighbor<'m>(&self, old: &Settings, map: &'m ClusterMap) -> Option<&'m KeyspaceInfo> {
         let mut others = map.keyspaces.iter().filter(|it| it.name != old.name && it.eventual.is_none());
         let in_old_pool = others.clone().find(|it| it.pool == old.pool && self.cluster == map.cluster.to_string());
-        let shared_pool = |name: &str| self.keyspaces.iter().any(|it| it.pool == old.pool && it.name == name);
+        // Format 1 has no pool IDs, so only the replica counts tell its pools apart.
+        let is_in_pool = |other: &Settings| (other.pool, other.replicas) == (old.pool, old.replicas);
+        let shared_pool = |name: &str| self.keyspaces.iter().any(|it| is_in_pool(it) && it.name == name);
         in_old_pool.or_else(|| others.find(|it| shared_pool(&it.name))).filter(|_| old.eventual.is_none())
     }
 

@@ -159,7 +159,7 @@ async fn check_unit_list(shards: u32, layers: usize) {
     let slice = |keyspace| Slice {
         keyspace,
         layers: (0..layers).map(layer).collect(),
-        content: Content { keys: 1 << 30, version_max: 1 << 60, is_bound: true },
+        content: Content { keys: 1 << 30, version_max: 1 << 60, is_bound: true, sha256: None },
         cursor: Some(LogCursor { since_epoch: 9, record: 1 << 40, last_write: Some(rand::random()) }),
         ..Slice::default()
     };

@@ -99,6 +99,26 @@ fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     check_eventual_ttls(&cluster, &dir.path().join("ttls"));
 }
 
+#[test]
+fn backups_of_releases_0_1_and_0_2_are_listed_verified_pruned_and_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("key");
+    fs::write(&key, "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=").unwrap();
+    // Format 1 has a counter that does not fit.
+    for (format, key, code) in [("1", String::new(), 4), ("2", format!("--key-file {}", key.display()), 0)] {
+        let cluster = Cluster::founded(1, "--shards 1");
+        let copy = dir.path().join(format);
+        copy_dir(Path::new(&FIXTURE.replace("3-types", format)), &copy);
+        let location = format!("{} {key}", copy.display());
+        let states = column(&cluster.json(&format!("backup list {location}"))["backups"], "state");
+        assert_eq!(states, ["degraded", "complete"]);
+        assert_eq!(cluster.json(&format!("backup prune {location} --keep 1"))["kept"].as_array().unwrap().len(), 1);
+        cluster.ok(&format!("backup verify {location}"));
+        cluster.fails(&format!("backup restore {location}"), code, &[]);
+        assert_eq!(cluster.ok("get changed"), "new");
+    }
+}
+
 /// Copies each restored eventual keyspace twice. The second import must change nothing.
 fn check_eventual_export(cluster: &Cluster, dir: &Path) {
     let file = dir.join("export").display().to_string();
