@@ -57,8 +57,10 @@ fn cell(ring: &PoolRing, row: i32, column: i32, color: bool) -> String {
         return " ".to_owned();
     };
     let outer = outer_node(ring, shard);
+    // `hypot` would need glibc 2.35.
+    let distance = (right * right + up * up).sqrt();
     // The outer circle is 2 rows thick, and a gap of 1 row separates it from the inner ones.
-    let node = match (f64::from(RADIUS) - right.hypot(up)).round() as i32 {
+    let node = match (f64::from(RADIUS) - distance).round() as i32 {
         0 | 1 if outer.is_none() => return NO_LEADER.to_string(),
         0 | 1 => outer,
         depth @ 3.. => {
