@@ -161,7 +161,7 @@ install_peers() {
 # use_test_programs: provides the servers and clients that some tests use. A test reports a missing one as a skip.
 use_test_programs() {
     apt_install strace util-linux iproute2 redis-server redis-tools python3-redis python3-hiredis \
-        python3-pip prometheus chromium libfaketime e2fsprogs xfsprogs
+        python3-pip prometheus chromium libfaketime e2fsprogs xfsprogs btrfs-progs
     step "installing the clients and servers that the tests use"
     # The subshell waits only for its own jobs.
     (install_clients && wait) &

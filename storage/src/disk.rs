@@ -15,6 +15,7 @@ pub mod files;
 pub mod mapped;
 pub mod posix;
 pub mod private;
+pub mod transient;
 pub mod uring;
 
 use crate::error::DiskError;

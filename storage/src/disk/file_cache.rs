@@ -8,6 +8,7 @@
 //! were open at the time, and a durable write must not fail for lack of a descriptor.
 
 use crate::disk::files::{OpenFile, Root};
+use crate::disk::transient::retry;
 use crate::disk::{ALIGN, OpenMode};
 use crate::error::{DiskError, is_exhausted};
 use crate::util::lock;
@@ -53,7 +54,7 @@ pub(crate) fn make_room_after(error: &io::Error) -> bool {
 /// Runs `open`, which creates a descriptor. While none is free, closes cached descriptors and tries again.
 pub fn with_free_descriptor<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
-        match open() {
+        match retry(&mut open) {
             Err(error) if make_room_after(&error) => {}
             opened => return opened,
         }

@@ -5,8 +5,10 @@
 use crate::disk::displaced::is_displaced;
 use crate::disk::file_cache::with_free_descriptor;
 use crate::disk::private::{self, FILE_MODE};
+use crate::disk::transient::retry;
 use crate::disk::{ALIGN, OpenMode, WRITE_BYTES};
 use crate::error::DiskError;
+use rustix::fs::{FallocateFlags, IFlags, fallocate, fstatfs, ioctl_setflags};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -59,7 +61,7 @@ impl Root {
     /// Files are opened with `O_DIRECT` where possible, so that reads show the data on the device.
     pub fn read_only(path: &Path) -> Result<Root, DiskError> {
         let resolved = path.canonicalize().map_err(|e| DiskError::io(&path.display().to_string(), "resolve", e))?;
-        Ok(Root { path: resolved, dir: None, direct: true, read_only: true })
+        Ok(Root { direct: has_small_blocks(&resolved), path: resolved, dir: None, read_only: true })
     }
 
     /// Disables `O_DIRECT`, for file systems on which it is unreliable and for tests.
@@ -144,10 +146,7 @@ impl Root {
 
     /// Makes a directory's entries durable. `""` is the root.
     pub fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
-        let full_path = self.join(path)?;
-        let dir =
-            with_free_descriptor(|| File::open(&full_path)).map_err(|e| DiskError::io(path, "open directory", e))?;
-        dir.sync_all().map_err(|e| DiskError::io(path, "sync directory", e))
+        sync_path(&self.join(path)?).map_err(|e| DiskError::io(path, "sync directory", e))
     }
 
     /// Creates a directory and any missing parents. Succeeds if the directory exists.
@@ -160,16 +159,16 @@ impl Root {
     pub fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
         let old = self.join_writable(from, "rename")?;
         let new = self.join_writable(to, "rename")?;
-        std::fs::rename(old, new).map_err(|e| DiskError::io(from, "rename", e))
+        retry(|| std::fs::rename(&old, &new)).map_err(|e| DiskError::io(from, "rename", e))
     }
 
     /// Creates a hard link, or a durable copy if the file system has no hard links.
     pub fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
         let old = self.join(from)?;
         let new = self.join_writable(to, "link")?;
-        let linked = match std::fs::hard_link(&old, &new) {
+        let linked = match retry(|| std::fs::hard_link(&old, &new)) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EOPNOTSUPP | libc::EMLINK)) => {
-                std::fs::copy(&old, &new).and_then(|_| File::open(&new)?.sync_all())
+                std::fs::copy(&old, &new).and_then(|_| sync_path(&new))
             }
             linked => linked,
         };
@@ -188,13 +187,14 @@ impl Root {
 
     /// Removes a file.
     pub fn remove(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::remove_file(self.join_writable(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))
+        let full_path = self.join_writable(path, "remove")?;
+        retry(|| std::fs::remove_file(&full_path)).map_err(|e| DiskError::io(path, "remove", e))
     }
 
     /// Removes an empty directory.
     pub fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::remove_dir(self.join_writable(path, "remove directory")?)
-            .map_err(|e| DiskError::io(path, "remove directory", e))
+        let full_path = self.join_writable(path, "remove directory")?;
+        retry(|| std::fs::remove_dir(&full_path)).map_err(|e| DiskError::io(path, "remove directory", e))
     }
 
     /// Returns the names in a directory, sorted. Names that are not UTF-8 cannot be ringkv's and are skipped.
@@ -219,16 +219,32 @@ pub fn supports_direct_io(dir: &Path) -> bool {
     options.read(true).write(true).create_new(true).mode(FILE_MODE).custom_flags(libc::O_NOFOLLOW | libc::O_DIRECT);
     let works = with_free_descriptor(|| options.open(&path)).and_then(|file| {
         let mut buf = crate::disk::DiskBuf::zeroed(ALIGN);
-        file.write_at(&ZEROS.0[..ALIGN], 0)?;
-        file.read_at(&mut buf, 0)
+        retry(|| file.write_at(&buf, 0))?;
+        retry(|| file.read_at(&mut buf, 0))
     });
     // Some file systems accept the flag and fail later, so the file may exist even after an error.
-    let _ = std::fs::remove_file(&path);
+    let _ = retry(|| std::fs::remove_file(&path));
     match works {
         Ok(bytes) => bytes == ALIGN,
         // On a full disk the probe is inconclusive. Assume support, which most file systems have.
-        Err(error) => matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded),
+        Err(error) => is_full(&error) && has_small_blocks(dir),
     }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns whether the blocks of the file system of `dir` have at most [`ALIGN`] bytes. Its sectors, to which direct
+/// I/O must be aligned, are then no larger either.
+fn has_small_blocks(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bsize <= ALIGN as u64)
+}
+
+/// Makes the file, or the entries of the directory, at `path` durable.
+pub fn sync_path(path: &Path) -> io::Result<()> {
+    let file = with_free_descriptor(|| File::open(path))?;
+    retry(|| file.sync_all())
 }
 
 /// Returns the free and the total size of the file system of `dir`, if it tells them.
@@ -253,14 +269,18 @@ impl OpenFile {
         Ok(self.file.metadata().map_err(|e| self.error("size", e))?.len())
     }
 
+    /// Truncates the file to `bytes`, or extends it with a hole.
+    pub fn set_size(&self, bytes: u64) -> Result<(), DiskError> {
+        retry(|| self.file.set_len(bytes)).map_err(|e| self.error("resize", e))
+    }
+
     /// Fills `buf` from `offset` with `pread`. Returns the number of bytes read, which is short only at end of file.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
         let mut done = 0;
         while done < buf.len() {
-            match self.file.read_at(&mut buf[done..], offset + done as u64) {
+            match retry(|| self.file.read_at(&mut buf[done..], offset + done as u64)) {
                 Ok(0) => break,
                 Ok(n) => done += n,
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(self.error("read", e).at_offset(offset + done as u64)),
             }
             // An unaligned count from a direct read means end of file. A read from there would be rejected.
@@ -278,12 +298,11 @@ impl OpenFile {
     pub fn write_at(&self, offset: u64, buf: &[u8]) -> Result<(), DiskError> {
         let mut done = 0;
         while done < buf.len() {
-            match self.file.write_at(&buf[done..], offset + done as u64) {
+            match retry(|| self.file.write_at(&buf[done..], offset + done as u64)) {
                 Ok(n) if n == 0 || (self.direct && !n.is_multiple_of(ALIGN)) => {
                     return Err(self.short_write_error(offset, buf.len(), done + n));
                 }
                 Ok(n) => done += n,
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(self.error("write", e).at_offset(offset + done as u64)),
             }
         }
@@ -292,12 +311,12 @@ impl OpenFile {
 
     /// Makes completed writes and the file's size durable (`fsync`).
     pub fn sync(&self) -> Result<(), DiskError> {
-        self.file.sync_all().map_err(|e| self.error("sync", e))
+        retry(|| self.file.sync_all()).map_err(|e| self.error("sync", e))
     }
 
     /// Makes completed writes within the file's size durable (`fdatasync`).
     pub fn sync_data(&self) -> Result<(), DiskError> {
-        self.file.sync_data().map_err(|e| self.error("sync", e))
+        retry(|| self.file.sync_data()).map_err(|e| self.error("sync", e))
     }
 
     /// Starts extending the file to `bytes`: reserves the blocks, so that a full disk is detected at once.
@@ -316,9 +335,12 @@ impl OpenFile {
         if size >= bytes {
             return Ok(None);
         }
+        if size == 0 {
+            self.disable_copy_on_write()?;
+        }
         let from = size.next_multiple_of(ALIGN as u64);
         if from > size {
-            self.file.set_len(from).map_err(|e| self.error("allocate", e))?;
+            self.set_size(from)?;
         }
         let length = bytes.next_multiple_of(ALIGN as u64).saturating_sub(from);
         Ok((length > 0).then_some((from, length)))
@@ -328,12 +350,24 @@ impl OpenFile {
     ///
     /// Fails only if the disk is full or the quota is exceeded. Does nothing on file systems without `fallocate`.
     pub fn reserve_blocks(&self, from: u64, length: u64) -> Result<(), DiskError> {
-        match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::KEEP_SIZE, from, length) {
-            Err(e) if e == rustix::io::Errno::NOSPC || e == rustix::io::Errno::DQUOT => {
-                Err(self.error("allocate", e.into()))
-            }
-            _ => Ok(()),
+        self.fail_if_full(retry(|| fallocate(&self.file, FallocateFlags::KEEP_SIZE, from, length)))
+    }
+
+    /// Makes btrfs overwrite this empty file in place (`chattr +C`). Each write to the allocated blocks would otherwise
+    /// need new ones, and fail on a full disk.
+    fn disable_copy_on_write(&self) -> Result<(), DiskError> {
+        if !fstatfs(&self.file).is_ok_and(|disk| disk.f_type == libc::BTRFS_SUPER_MAGIC) {
+            return Ok(());
         }
+        // The first call clears an inherited compression flag, with which btrfs would refuse the second.
+        let set = |flags| self.fail_if_full(retry(|| ioctl_setflags(&self.file, flags)));
+        set(IFlags::empty())?;
+        set(IFlags::NOCOW)
+    }
+
+    /// Ignores the failure of a call that a file system need not support, unless the cause is a lack of space.
+    fn fail_if_full(&self, result: io::Result<()>) -> Result<(), DiskError> {
+        result.or_else(|e| if is_full(&e) { Err(self.error("allocate", e)) } else { Ok(()) })
     }
 
     /// Makes `length` bytes at offset `from` read as zeros, with `FALLOC_FL_ZERO_RANGE`.
@@ -341,16 +375,14 @@ impl OpenFile {
     /// The blocks stay reserved, and dirty pages in the range are discarded without being written. Returns false if
     /// nothing was done. Only ext4 is supported: other file systems lack the call or write the dirty pages first.
     pub fn zero_range(&self, from: u64, length: u64) -> Result<bool, DiskError> {
-        let failed = |e: rustix::io::Errno| self.error("zero range", e.into());
-        if rustix::fs::fstatfs(&self.file).map_err(failed)?.f_type != libc::EXT4_SUPER_MAGIC {
+        if !fstatfs(&self.file).is_ok_and(|disk| disk.f_type == libc::EXT4_SUPER_MAGIC) {
             return Ok(false);
         }
-        let flags = rustix::fs::FallocateFlags::ZERO_RANGE | rustix::fs::FallocateFlags::KEEP_SIZE;
-        match rustix::fs::fallocate(&self.file, flags, from, length) {
+        match retry(|| fallocate(&self.file, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, from, length)) {
             Ok(()) => Ok(true),
             // Not supported on ext2, ext3, or files without extents.
-            Err(rustix::io::Errno::OPNOTSUPP) => Ok(false),
-            Err(e) => Err(failed(e)),
+            Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
+            Err(e) => Err(self.error("zero range", e)),
         }
     }
 
@@ -366,8 +398,8 @@ impl OpenFile {
 
     /// Truncates the file to `size` after a failed allocation, to free the blocks. A failure is only logged.
     pub fn undo_allocation(&self, size: u64) {
-        if let Err(e) = self.file.set_len(size) {
-            tracing::warn!("cannot free the space of {} after a failed allocation: {e}; check the disk", self.path);
+        if let Err(e) = self.set_size(size) {
+            tracing::warn!("cannot free the space of a failed allocation: {e}; check the disk");
         }
     }
 

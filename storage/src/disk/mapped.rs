@@ -92,8 +92,9 @@ impl UnloadedMap {
 
     /// Returns the address and the length in bytes of the whole pages that cover the mapping.
     pub fn pages(&self) -> (*const u8, usize) {
-        let skip = self.map.as_ptr().addr() % ALIGN;
-        (self.map.as_ptr().wrapping_sub(skip), (skip + self.map.len()).next_multiple_of(ALIGN))
+        let start = self.map.as_ptr();
+        let pages = whole_pages(start.addr()..start.addr() + self.map.len(), rustix::param::page_size());
+        (start.with_addr(pages.start), pages.len())
     }
 
     /// Splits [`UnloadedMap::pages`] into chunks of at most 128 KiB, one per `MADV_WILLNEED` request.
@@ -159,6 +160,11 @@ impl Section {
     pub fn into_mapped(self) -> Mapped {
         Mapped::new(self)
     }
+}
+
+/// Widens a range of addresses to whole pages. `madvise` refuses an address within a page.
+pub(super) fn whole_pages(addresses: Range<usize>, page_bytes: usize) -> Range<usize> {
+    addresses.start - addresses.start % page_bytes..addresses.end.next_multiple_of(page_bytes)
 }
 
 fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<MmapMut> {

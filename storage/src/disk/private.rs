@@ -1,8 +1,10 @@
 //! File modes that keep stored data from other users, whatever the process's umask.
 
+use crate::disk::files::sync_path;
+use crate::disk::transient::retry;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// The mode of every new file.
@@ -16,7 +18,7 @@ const SHARED_BITS: u32 = 0o077;
 /// # Errors
 /// Returns the error of the operating system.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
+    retry(|| DirBuilder::new().recursive(true).mode(DIR_MODE).create(path))
 }
 
 /// Replaces the file `name` in `dir` by one with mode 0600, atomically and durably. The call blocks: it writes and
@@ -26,11 +28,11 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
 /// Returns the error of the operating system. The file then has its old or its new content.
 pub fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    let file = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&temporary)?;
+    retry(|| file.write_all_at(content, 0))?;
+    retry(|| file.sync_all())?;
+    retry(|| fs::rename(&temporary, dir.join(name)))?;
+    sync_path(dir)
 }
 
 /// Takes all permissions from other users on those entries of `dir` whose names `is_own` accepts, and on their content.

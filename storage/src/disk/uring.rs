@@ -1,6 +1,6 @@
 //! [`UringDisk`], a [`Disk`] that submits direct I/O to the io_uring instance of the calling thread.
 //!
-//! A durable write is a single write with `RWF_DSYNC`, and succeeds only if it wrote every byte. A write linked to an
+//! A durable write is a write with `RWF_DSYNC`, and succeeds only if every byte was written. A write linked to an
 //! `fdatasync` would be slower: the second entry starts only after this thread has processed the first completion, and
 //! on a busy machine that delay dominates.
 //!
@@ -18,14 +18,14 @@ use crate::disk::file_cache::{Descriptor, FileHandle, extra_descriptors, make_ro
 use crate::disk::files::{OpenFile, Root, ZERO_STEP_BYTES};
 use crate::disk::mapped::{Section, UnloadedMap};
 use crate::disk::private::FILE_MODE;
+use crate::disk::transient::{is_transient, pauses};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
-use driver::{Op, Uring, to_result};
+use driver::{Op, OpResult, Uring, to_result};
 use io_uring::squeue::Entry;
 use io_uring::types::Fd;
 use io_uring::{opcode, types};
 use std::ffi::CString;
-use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -60,10 +60,29 @@ impl UringDisk {
         self.root.direct()
     }
 
-    fn read(&self, file: &UringFile, offset: u64, buf: DiskBuf, at: usize) -> Op<InFlight> {
+    /// Runs the operation that `submit` starts, and repeats it after a [transient](crate::disk::transient) error.
+    ///
+    /// io_uring adds two such errors: `ECANCELED` if it cannot start a worker thread, and `ENOMEM`. The latter is final
+    /// if the operation `syncs_page_cache`, because it may then report a failed writeback.
+    async fn retry<T>(&self, mut resources: T, syncs_page_cache: bool, submit: impl Fn(T) -> Op<T>) -> OpResult<T> {
+        let mut pauses = pauses();
+        loop {
+            let done = submit(resources).await;
+            let may_pass = to_result(done.result).is_err_and(|error| match error.raw_os_error() {
+                Some(libc::ECANCELED) => !self.uring.is_closed(),
+                Some(libc::ENOMEM) => !syncs_page_cache,
+                _ => is_transient(&error),
+            });
+            let Some(pause) = pauses.next().filter(|_| may_pass) else { return done };
+            resources = done.resources;
+            self.uring.sleep(pause).await;
+        }
+    }
+
+    fn read(&self, in_flight: InFlight, offset: u64, at: usize) -> Op<InFlight> {
         // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
         let op = unsafe {
-            self.uring.op((file.clone(), buf), |(file, buf)| {
+            self.uring.op(in_flight, |(file, buf)| {
                 let part = &mut buf[at..];
                 let bytes = part.len().min(IO_BYTES_MAX) as u32;
                 opcode::Read::new(fd(file), part.as_mut_ptr(), bytes).offset(offset + at as u64).build()
@@ -73,20 +92,23 @@ impl UringDisk {
         op
     }
 
-    /// Writes `buf[part]` at `offset + part.start`. After an aligned partial write, the rest is retried so that the
-    /// kernel reports the cause.
+    /// Writes `buf[part]` at `offset + part.start`, with the `RWF_` bits `flags`. After an aligned partial write, the
+    /// rest is retried so that the kernel reports the cause.
     async fn write_part(
         &self,
         file: &UringFile,
         offset: u64,
         mut buf: DiskBuf,
         part: Range<usize>,
+        flags: i32,
     ) -> (Result<(), DiskError>, DiskBuf) {
+        let syncs_page_cache = flags & libc::RWF_DSYNC != 0 && !file.direct;
         let mut at = part.start;
         while at < part.end {
-            let entry = |(file, buf): &mut InFlight| write_entry(file, offset, buf, at..part.end, 0);
+            let entry = |(file, buf): &mut InFlight| write_entry(file, offset, buf, at..part.end, flags);
             // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
-            let done = unsafe { self.uring.op((file.clone(), buf), entry) }.await;
+            let submit = |in_flight| unsafe { self.uring.op(in_flight, entry) };
+            let done = self.retry((file.clone(), buf), syncs_page_cache, submit).await;
             buf = done.resources.1;
             match to_result(done.result) {
                 Ok(n) if n == 0 || !(n as usize).is_multiple_of(ALIGN) => {
@@ -94,7 +116,6 @@ impl UringDisk {
                     return (Err(file.short_write_error(offset + part.start as u64, part.len(), got)), buf);
                 }
                 Ok(n) => at += n as usize,
-                Err(error) if is_retryable(&error) => {}
                 Err(error) => return (Err(file.error("write", error).at_offset(offset + at as u64)), buf),
             }
         }
@@ -104,7 +125,8 @@ impl UringDisk {
     /// Runs `entry`, which must refer to nothing but the descriptor of `file`.
     async fn run_file_op(&self, file: &UringFile, what: &'static str, entry: Entry) -> Result<(), DiskError> {
         // SAFETY: All callers pass entries that refer only to the file's descriptor, which the operation owns.
-        let done = unsafe { self.uring.op(file.clone(), |_| entry) }.await;
+        let submit = |file| unsafe { self.uring.op(file, |_| entry.clone()) };
+        let done = self.retry(file.clone(), true, submit).await;
         done.ok().map(drop).map_err(|error| file.error(what, error))
     }
 
@@ -113,11 +135,12 @@ impl UringDisk {
         &self,
         names: [&str; 2],
         what: &'static str,
-        build: impl FnOnce(&[CString; 2]) -> Entry,
+        build: impl Fn(&[CString; 2]) -> Entry,
     ) -> Result<(), DiskError> {
         let paths = [self.c_path(names[0])?, self.c_path(names[1])?];
         // SAFETY: The entry points only at the paths, which the operation owns.
-        let done = unsafe { self.uring.op(paths, |paths| build(paths)) }.await;
+        let submit = |paths: [CString; 2]| unsafe { self.uring.op(paths, |paths| build(paths)) };
+        let done = self.retry(paths, false, submit).await;
         done.ok().map(drop).map_err(|error| DiskError::io(names[0], what, error))
     }
 
@@ -155,12 +178,12 @@ impl UringDisk {
     async fn open_once(&self, path: &str, flags: i32) -> Result<OpenFile, DiskError> {
         let name = self.c_path(path)?;
         // SAFETY: The entry points only at the path, which the operation owns.
-        let opened = unsafe {
+        let submit = |name: CString| unsafe {
             self.uring.op_with_fd_result(name, |name| {
                 opcode::OpenAt::new(Fd(libc::AT_FDCWD), name.as_ptr()).flags(flags).mode(FILE_MODE).build()
             })
         };
-        let raw = opened.await.ok().map_err(|error| DiskError::io(path, "open", error))?;
+        let raw = self.retry(name, false, submit).await.ok().map_err(|error| DiskError::io(path, "open", error))?;
         // SAFETY: The descriptor is new and has no other owner. There is no `await` since it was received.
         let file = unsafe { std::fs::File::from_raw_fd(raw) };
         Ok(OpenFile { file, path: path.to_owned(), direct: flags & libc::O_DIRECT != 0 })
@@ -186,7 +209,7 @@ impl UringDisk {
         let mut zeros = DiskBuf::zeroed(bytes.saturating_sub(at).min(ZERO_STEP_BYTES) as usize);
         while at < bytes {
             let step = (bytes.next_multiple_of(ALIGN as u64) - at).min(ZERO_STEP_BYTES);
-            let (written, returned) = self.write_part(file, at, zeros, 0..step as usize).await;
+            let (written, returned) = self.write_part(file, at, zeros, 0..step as usize, 0).await;
             written?;
             zeros = returned;
             at += step;
@@ -234,12 +257,11 @@ impl Disk for UringDisk {
         };
         let mut at = 0;
         while at < buf.len() {
-            let done = self.read(file, offset, buf, at).await;
+            let done = self.retry((file.clone(), buf), false, |in_flight| self.read(in_flight, offset, at)).await;
             buf = done.resources.1;
             match to_result(done.result) {
                 Ok(0) => break,
                 Ok(n) => at += n as usize,
-                Err(error) if is_retryable(&error) => {}
                 Err(error) => return (Err(file.error("read", error).at_offset(offset + at as u64)), buf),
             }
             // An unaligned count from a direct read means end of file. A read from there would be rejected.
@@ -257,7 +279,7 @@ impl Disk for UringDisk {
             Err(error) => return (Err(error), buf),
         };
         let bytes = buf.len();
-        let (written, buf) = self.write_part(file, offset, buf, 0..bytes).await;
+        let (written, buf) = self.write_part(file, offset, buf, 0..bytes, 0).await;
         if written.is_ok() && !file.direct {
             self.start_writeback(file, offset, bytes).await;
         }
@@ -270,14 +292,8 @@ impl Disk for UringDisk {
             Ok(file) => file,
             Err(error) => return (Err(error), buf),
         };
-        let wanted = buf.len();
-        assert!(wanted <= IO_BYTES_MAX, "{}: durable write of {wanted} bytes exceeds the 1 GiB limit", file.path);
-        // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
-        let op = unsafe {
-            self.uring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, 0..wanted, libc::RWF_DSYNC))
-        };
-        let done = op.await;
-        (check_durable_write(file, offset, wanted, done.result), done.resources.1)
+        let bytes = buf.len();
+        self.write_part(file, offset, buf, 0..bytes, libc::RWF_DSYNC).await
     }
 
     async fn sync(&self, file: &FileHandle) -> Result<(), DiskError> {
@@ -360,12 +376,6 @@ impl Disk for UringDisk {
     }
 }
 
-/// Interprets the result of an `RWF_DSYNC` write, which succeeds only if it wrote all `wanted` bytes.
-fn check_durable_write(file: &OpenFile, offset: u64, wanted: usize, result: i32) -> Result<(), DiskError> {
-    let got = to_result(result).map_err(|error| file.error("write", error).at_offset(offset))? as usize;
-    if got == wanted { Ok(()) } else { Err(file.short_write_error(offset, wanted, got)) }
-}
-
 fn write_entry(file: &OpenFile, offset: u64, buf: &DiskBuf, part: Range<usize>, flags: i32) -> Entry {
     let at = offset + part.start as u64;
     let part = &buf[part];
@@ -375,10 +385,6 @@ fn write_entry(file: &OpenFile, offset: u64, buf: &DiskBuf, part: Range<usize>, 
 
 fn fd(file: &OpenFile) -> types::Fd {
     Fd(file.file.as_raw_fd())
-}
-
-fn is_retryable(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN))
 }
 
 #[cfg(test)]

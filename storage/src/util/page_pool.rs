@@ -15,6 +15,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 /// The huge page size on x86-64, and on AArch64 with 4 KiB pages.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// The smallest page size of any supported machine.
+/// The smallest page size of any machine. A touch at this stride reaches every page.
 const PAGE_BYTES: usize = 4096;
 /// The size of the smallest chunk. A smaller allocation has too few pages to stall its thread.
 pub(crate) const CHUNK_BYTES_MIN: usize = 256 << 10;

@@ -52,7 +52,7 @@ impl Pages {
         }
     }
 
-    /// Like [`Pages::zeroed`], but only the 4 KiB pages that are written take memory.
+    /// Like [`Pages::zeroed`], but only the small pages that are written take memory.
     pub fn sparse(words: usize) -> Pages {
         Pages::with_advice(words, Advice::NoHugePage)
     }

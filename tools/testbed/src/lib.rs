@@ -24,6 +24,7 @@
 
 mod cluster;
 mod files;
+mod loop_disk;
 mod port;
 mod process;
 mod programs;
@@ -33,6 +34,7 @@ mod testing;
 
 pub use cluster::{Cluster, Node, admin_call};
 pub use files::{Tmpfs, contents_under, copy_dir, files_under, walk};
+pub use loop_disk::LoopDisk;
 pub use port::Port;
 pub use process::{Process, SpawnOptions};
 pub use programs::fresh_program;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::disk::DiskBuf;
-use crate::disk::mapped::{MAPPINGS_MAX, Section};
-use ringkv_testbed::Tmpfs;
+use crate::disk::mapped::{MAPPINGS_MAX, Section, whole_pages};
+use ringkv_testbed::{LoopDisk, Tmpfs};
 
 fn root() -> (tempfile::TempDir, Root) {
     let dir = tempfile::tempdir().unwrap();
@@ -194,4 +194,43 @@ fn read_only_root_rejects_all_changes() {
     assert_eq!((root.list("").unwrap(), file_count()), (vec!["a".to_owned()], 1));
     assert!(matches!(Root::read_only(&dir.path().join("none")), Err(DiskError::NotFound { .. })));
     assert!(!dir.path().join("none").exists());
+}
+
+#[test]
+fn allocated_file_is_overwritten_on_a_full_btrfs() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(dir.path(), "mkfs.btrfs -q", 128, 512) else { return };
+    let file = Root::open(disk.path()).unwrap().open_file("segment", OpenMode::Create).unwrap();
+    file.allocate(1 << 20).unwrap();
+    disk.fill();
+    file.write_at(0, &filled(1 << 20)).and_then(|()| file.sync_data()).unwrap();
+}
+
+#[test]
+fn files_are_readable_on_a_disk_with_sectors_of_16_kib() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(dir.path(), "mkfs.xfs -q -b size=16k -s size=16k", 320, 16 << 10) else { return };
+    let read = |root: Root| root.open_file("a", OpenMode::Read)?.read_at(ALIGN as u64, &mut DiskBuf::zeroed(ALIGN));
+    let root = Root::open(disk.path()).unwrap();
+    root.open_file("a", OpenMode::Create).unwrap().write_at(0, &filled(3 * ALIGN)).unwrap();
+    assert_eq!(read(root).unwrap(), ALIGN);
+    // The probe for direct I/O cannot create its file on a full disk, and a read-only root does not try.
+    let filler = File::create(disk.path().join("reserved")).unwrap();
+    let [free_bytes, _] = disk_bytes(disk.path()).unwrap();
+    rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, free_bytes - (8 << 20)).unwrap();
+    disk.fill();
+    let results = [Root::open, Root::read_only].map(|open| read(open(disk.path()).unwrap()));
+    std::assert_matches!(results, [Ok(ALIGN), Ok(ALIGN)]);
+}
+
+#[test]
+fn advised_range_consists_of_whole_pages_of_any_size() {
+    for page_bytes in [4 << 10, 16 << 10, 64 << 10] {
+        let start = 7 * page_bytes;
+        assert_eq!(
+            whole_pages(start + page_bytes - 1..start + page_bytes + 1, page_bytes),
+            start..start + 2 * page_bytes
+        );
+        assert_eq!(whole_pages(start..start + page_bytes, page_bytes), start..start + page_bytes);
+    }
 }

@@ -47,7 +47,8 @@ pub struct UringOptions {
 
 impl Default for UringOptions {
     fn default() -> UringOptions {
-        UringOptions { submissions: 512, completions: 4096 }
+        // The queues count as locked memory: 68 KiB of the 96 KiB that a core of a node may take.
+        UringOptions { submissions: 512, completions: 2048 }
     }
 }
 
@@ -240,6 +241,11 @@ impl Uring {
         self.0.state.borrow().slab.len()
     }
 
+    /// Returns whether [`Uring::shutdown`] was called.
+    pub(super) fn is_closed(&self) -> bool {
+        self.0.state.borrow().closed
+    }
+
     /// Completes after `duration`, or when the driver shuts down. The kernel runs the timer.
     pub async fn sleep(&self, duration: Duration) {
         // SAFETY: The entry points only at the time, which the operation owns.
@@ -276,11 +282,7 @@ impl State {
     fn wait(&self, timeout: Duration) -> Result<(), UringError> {
         let timeout = types::Timespec::from(timeout);
         let waited = self.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&timeout));
-        match waited.map_err(|error| (error.raw_os_error(), error)) {
-            // A timeout, a signal, a temporary lack of memory or a full completion queue just ends the wait.
-            Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(()),
-            Err((_, error)) => Err(UringError::Enter(error)),
-        }
+        waited.map(drop).or_else(check_enter_error)
     }
 
     /// Adds an entry to the submission queue or the backlog, preserving order. Rejects the entry after shutdown.
@@ -344,11 +346,7 @@ impl Inner {
                         return Ok(total);
                     }
                 }
-                Err(error) => match error.raw_os_error() {
-                    // A signal, a temporary lack of memory, or a full completion queue. The next poll retries.
-                    Some(libc::EINTR | libc::EAGAIN | libc::EBUSY) => return Ok(total),
-                    _ => return Err(UringError::Enter(error)),
-                },
+                Err(error) => return check_enter_error(error).map(|()| total),
             }
         }
     }
@@ -452,6 +450,15 @@ impl Drop for Inner {
     }
 }
 
+/// Accepts the errors of `io_uring_enter` after which the next poll tries again: a timeout, a signal, a temporary lack
+/// of memory and a full completion queue.
+fn check_enter_error(error: io::Error) -> Result<(), UringError> {
+    match error.raw_os_error() {
+        Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::ENOMEM | libc::EBUSY) => Ok(()),
+        _ => Err(UringError::Enter(error)),
+    }
+}
+
 /// Creates an instance with the best setup flags that the kernel accepts: `DEFER_TASKRUN` (Linux 6.1), `COOP_TASKRUN`
 /// (Linux 5.19), or neither.
 fn build(options: UringOptions) -> Result<IoUring, UringError> {
@@ -472,4 +479,4 @@ fn build(options: UringOptions) -> Result<IoUring, UringError> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -1,6 +1,7 @@
 use super::*;
 use crate::disk::conformance;
 use driver::UringOptions;
+use driver::tests::run_with_errors;
 use ringkv_testbed::{Tmpfs, or_skip};
 use std::task::{Context, Waker};
 
@@ -23,18 +24,40 @@ fn uring_disk_passes_conformance_suite() {
 }
 
 #[test]
-fn durable_write_succeeds_only_if_all_bytes_were_written() {
+fn every_operation_survives_a_transient_result() {
+    let Some(uring) = small_uring() else { return };
+    for errno in [libc::EAGAIN, libc::EINTR, libc::ECANCELED] {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = UringDisk::with_root(Root::open(dir.path()).unwrap(), uring.clone());
+        let mut fails = false;
+        run_with_errors(&uring, conformance::check(&disk), errno, |_| {
+            fails = !fails;
+            fails
+        });
+    }
+}
+
+/// A sync that went through the page cache may have lost the writes of others, and a second one would not tell.
+#[test]
+fn durable_write_and_sync_are_repeated_only_if_that_cannot_hide_a_loss() {
     let Some(uring) = small_uring() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let disk = UringDisk::with_root(Root::open(dir.path()).unwrap(), uring.clone());
-    let file = uring.block_on(disk.open("a", OpenMode::Create)).unwrap().unwrap();
-    let file = file.file().unwrap();
-    let check = |result| check_durable_write(&file, 0, 4096, result);
-    assert!(check(4096).is_ok());
-    assert!(matches!(check(512), Err(DiskError::ShortWrite { wanted: 4096, got: 512, .. })));
-    assert!(matches!(check(-libc::ECANCELED), Err(DiskError::Io { what: "write", .. })));
-    assert!(matches!(check(-libc::EIO), Err(DiskError::Io { what: "write", .. })));
-    assert!(matches!(check(-libc::ENOSPC), Err(DiskError::NoSpace { .. })));
+    let root = Root::open(dir.path()).unwrap();
+    root.open_file("a", OpenMode::Create).unwrap().allocate(4096).unwrap();
+    for root in [root.clone(), root.buffered()] {
+        let disk = UringDisk::with_root(root, uring.clone());
+        let file = uring.block_on(disk.open("a", OpenMode::Write)).unwrap().unwrap();
+        for errno in [libc::EAGAIN, libc::ENOMEM, libc::EIO, libc::ENOSPC] {
+            let once = || {
+                let mut is_first = true;
+                move |_: &Entry| std::mem::take(&mut is_first)
+            };
+            let written = run_with_errors(&uring, disk.write_durable(&file, 0, DiskBuf::zeroed(4096)), errno, once());
+            let synced = run_with_errors(&uring, disk.sync(&file), errno, once());
+            assert_eq!(written.0.is_ok(), errno == libc::EAGAIN || (errno == libc::ENOMEM && disk.direct()), "{errno}");
+            assert_eq!(synced.is_ok(), errno == libc::EAGAIN, "{errno}");
+        }
+    }
 }
 
 #[test]

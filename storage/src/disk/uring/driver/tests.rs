@@ -211,3 +211,30 @@ fn wait_timeout_returns_on_completion_or_timeout() {
         assert!(!stats.is_idle(), "the completion must end the wait before the timeout");
     }
 }
+
+/// Runs `future`, but completes its entries with `errno`, unsubmitted, while `should_fail` says so. Timers always run.
+pub(crate) fn run_with_errors<F: Future>(
+    uring: &Uring,
+    future: F,
+    errno: i32,
+    mut should_fail: impl FnMut(&Entry) -> bool,
+) -> F::Output {
+    let mut future = std::pin::pin!(future);
+    loop {
+        // Behind an entry in the backlog, all new entries go there too.
+        uring.0.state.borrow_mut().backlog.push_back(opcode::Nop::new().build().user_data(IGNORED));
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return output;
+        }
+        let queued = std::mem::take(&mut uring.0.state.borrow_mut().backlog);
+        for entry in queued.into_iter().filter(|entry| entry.get_user_data() != IGNORED) {
+            if entry.get_opcode() != u32::from(opcode::Timeout::CODE) && should_fail(&entry) {
+                let (owner, tag) = uring.0.state.borrow_mut().slab.complete(entry.get_user_data(), true).unwrap();
+                owner.complete(tag, Completion { result: -errno, flags: 0, last: true });
+            } else {
+                uring.0.state.borrow_mut().enqueue(entry);
+            }
+        }
+        uring.poll_blocking().unwrap();
+    }
+}
