@@ -3,7 +3,7 @@
 //! The main background thread runs the [`Scheduler`], which owns the engine, updates the manifest and compacts tables.
 //! Worker threads write the tables of flushes and subcompactions. Each of these threads has its own io_uring instance,
 //! or falls back to blocking system calls. Two more threads, owned by the [`Preallocator`], prepare memory and journal
-//! segments.
+//! segments, and the [`Syncer`] syncs the journal.
 
 mod bulk_load;
 mod checkpoint;
@@ -14,10 +14,12 @@ mod full_compaction;
 mod reclaim;
 mod scheduler;
 mod subcompaction;
+mod syncer;
 mod worker;
 
 pub(crate) use executor::LocalExecutor;
 pub(crate) use scheduler::{OpenedEngine, Scheduler};
+pub(crate) use syncer::Syncer;
 
 use futures_channel::oneshot;
 use ringkv_storage::disk::Disk;

@@ -28,13 +28,17 @@
 //! # Durability
 //! | Write | Survives `kill -9` | Survives a power loss |
 //! |---|---|---|
-//! | [`Durability::Buffered`] ([`Tree::put`]) | on return: the bytes are in the page cache | after the next [`Db::sync`] or synced write |
+//! | [`Durability::Buffered`] ([`Tree::put`]) | on return: the bytes are in the page cache | within 100 ms, or after a [`Db::sync`], a synced write or the close |
 //! | [`Durability::Synced`] ([`Tree::put_synced`]) | on return | on return |
 //!
 //! Every write goes to the journal, the database's write-ahead log. After a power loss the database holds a prefix of
 //! all writes, up to at least the last synced one. A [`Batch`] is atomic across all its trees. Concurrent syncs are
-//! coalesced (group commit), so 4 threads that write synced wait about as long as 1. Closing the database neither syncs
-//! nor flushes; the next open replays the journal.
+//! coalesced (group commit), so 4 threads that write synced wait about as long as 1.
+//!
+//! A background thread syncs the journal 40 ms after its previous sync, so the 100 ms hold on a disk that takes up to
+//! 30 ms for one. If that sync fails, all later writes and syncs return [`StorageError::Poisoned`]. Dropping the last
+//! handle syncs too, but can only log an error: call [`Db::sync`] first to receive it. The close does not flush; the
+//! next open replays the journal.
 //!
 //! # Blocking
 //! Reads never wait for writes: memtables have a single writer and lock-free readers, and tables are immutable. Writes
@@ -52,8 +56,8 @@
 //! | [`Builder::open`] | replaying the journal records that are not in tables yet; a flush or compaction if many short sessions have left many files |
 //!
 //! The methods of [`Db`], [`Tree`], [`Snapshot`] and [`Range`] block the calling thread. So does dropping the last
-//! handle, which waits for the background threads. An async program makes these calls on threads that may block, for
-//! example with tokio's `spawn_blocking`.
+//! handle, which waits for a sync and for the background threads. An async program makes these calls on threads that
+//! may block, for example with tokio's `spawn_blocking`.
 //!
 //! # Threads and processes
 //! | Thread | Number | Work |
@@ -62,6 +66,7 @@
 //! | `ringkv-db-flush` | 1 per database | flushes full memtables to tables |
 //! | `ringkv-prealloc` | 1 per database | prefaults memory |
 //! | `ringkv-journal` | 1 per database | prepares and releases journal segments |
+//! | `ringkv-sync` | 1 per database | syncs the journal |
 //! | `ringkv-compact` | up to 3 per database | runs part of a large compaction on an idle CPU |
 //!
 //! Flush and compaction use io_uring. Where io_uring is unavailable, each of their threads starts one more thread for
@@ -172,7 +177,7 @@ pub use snapshot::Snapshot;
 pub use tree::Tree;
 
 use arc_swap::ArcSwap;
-use background::{Job, Reply, StartedThread, job_result};
+use background::{Job, Reply, StartedThread, Syncer, job_result};
 use catalog::Catalog;
 use journal::{Op, SyncPages};
 pub(crate) use options::DbOptions;
@@ -194,17 +199,17 @@ const RECOVERED_SEGMENTS_MAX: usize = 6;
 /// The kind of failure that a write survives once its call has returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// The write survives a process crash, including `kill -9`.
+    /// The write survives a process crash, including `kill -9`. A background sync makes it durable within 100 ms.
     #[default]
     Buffered,
-    /// The write also survives a power loss.
+    /// The write also survives a power loss at once.
     Synced,
 }
 
 /// A handle to an open database.
 ///
-/// Clones refer to the same database. It closes when the last clone and every [`Tree`], [`Batch`], [`Snapshot`] and
-/// [`Range`] of it have been dropped.
+/// Clones refer to the same database. It syncs and closes when the last clone and every [`Tree`], [`Batch`],
+/// [`Snapshot`] and [`Range`] of it have been dropped.
 #[derive(Clone)]
 pub struct Db(Arc<DbInner>);
 
@@ -212,6 +217,7 @@ struct DbInner {
     core: Arc<Core>,
     catalog: Catalog,
     thread: Option<JoinHandle<()>>,
+    syncer: Option<Syncer>,
     /// The directory lock, held while the database is open.
     lock: Option<options::DirLock>,
 }
@@ -223,6 +229,7 @@ impl Drop for DbInner {
             // The thread logs its own errors.
             let _ = thread.join();
         }
+        self.syncer.take().into_iter().for_each(Syncer::finish);
         self.core.writer().journal.close();
         drop(self.lock.take());
     }
@@ -286,12 +293,16 @@ impl Db {
         });
         // If the thread has already exited, later requests to it report the failure.
         let _ = core_sender.send(core.clone());
-        let db = Db(Arc::new(DbInner {
+        let mut inner = DbInner {
             core: core.clone(),
             catalog: Catalog::default(),
             thread: Some(thread),
+            syncer: None,
             lock: Some(lock),
-        }));
+        };
+        // If this fails, dropping `inner` stops the other threads.
+        inner.syncer = Some(Syncer::start(core.journal.clone(), core.options.sync_pause())?);
+        let db = Db(Arc::new(inner));
         db.load_catalog()?;
         frozen.into_iter().for_each(|(memtable, last_seq)| core.job_sender.send(Job::Flush { memtable, last_seq }));
         if core.journal.recovered_segments() > RECOVERED_SEGMENTS_MAX {

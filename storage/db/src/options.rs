@@ -15,6 +15,7 @@ use std::num::NonZero;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::state::MEMTABLES_MAX;
 
@@ -31,6 +32,9 @@ const SEGMENT_BYTES_MIN: usize = 2 << 20;
 /// Maximum size of a journal segment.
 const SEGMENT_BYTES_MAX: usize = 16 << 20;
 
+/// A write is durable after at most this pause and two syncs, which makes 100 ms on a disk that syncs in 30 ms.
+const SYNC_PAUSE: Duration = Duration::from_millis(40);
+
 /// Settings for opening a database. They are not persisted and may differ between opens.
 #[derive(Clone, Debug)]
 pub struct Builder {
@@ -41,6 +45,8 @@ pub struct Builder {
     bottommost_compression: Compression,
     /// `None` derives the size from [`Builder::memtable_bytes`].
     segment_bytes: Option<u64>,
+    /// The pause between two background syncs of the journal.
+    pub(crate) sync_pause: Duration,
     direct_io: bool,
     cpus: usize,
 }
@@ -54,6 +60,7 @@ impl Default for Builder {
             compression: Compression::Lz4,
             bottommost_compression: Compression::Lz4,
             segment_bytes: None,
+            sync_pause: SYNC_PAUSE,
             direct_io: false,
             cpus: std::thread::available_parallelism().map_or(1, NonZero::get),
         }
@@ -171,6 +178,11 @@ pub(crate) struct DbOptions {
 }
 
 impl DbOptions {
+    /// Returns the pause between two background syncs.
+    pub fn sync_pause(&self) -> Duration {
+        self.builder.sync_pause
+    }
+
     /// Returns the size of one memtable.
     pub fn memtable_bytes(&self) -> usize {
         self.builder.memtable_bytes / MEMTABLES_MAX

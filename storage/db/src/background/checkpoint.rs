@@ -3,7 +3,7 @@
 use crate::journal;
 use crate::state::Core;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::disk::files::Root;
+use ringkv_storage::disk::files::{Root, sync_path};
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::{DiskError, StorageError};
@@ -75,7 +75,7 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EXDEV | libc::EPERM | libc::EMLINK)) => {
             fs::copy(from, to)?;
-            fs::File::open(to)?.sync_all()
+            sync_path(to)
         }
         linked => linked,
     }
@@ -83,5 +83,5 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
 
 fn sync_parent(dir: &Path) -> io::Result<()> {
     let parent = dir.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."));
-    fs::File::open(parent)?.sync_all()
+    sync_path(parent)
 }

@@ -7,6 +7,7 @@ use crate::lock;
 use memmap2::{Advice, MmapRaw, UncheckedAdvice};
 use ringkv_storage::disk::OpenMode;
 use ringkv_storage::disk::files::{OpenFile, Root};
+use ringkv_storage::disk::transient::retry;
 use ringkv_storage::error::DiskError;
 use std::io;
 use std::ops::Range;
@@ -120,7 +121,7 @@ impl Segment {
     fn create_at(root: &Root, unfinished: &str, number: u64, salt: u32, bytes: u64) -> Result<Segment, DiskError> {
         let file = root.open_file(unfinished, OpenMode::Create)?;
         file.reserve(bytes)?;
-        file.file.set_len(bytes).map_err(|e| file.error("extend", e))?;
+        file.set_size(bytes)?;
         file.write_at(0, &SegmentHeader { number, salt, activation: None }.encode())?;
         file.sync()?;
         let map = map(&file)?;
@@ -249,7 +250,7 @@ impl Segment {
     /// Truncates the file after its last frame, as recovery would, and returns its size. No store may follow.
     pub fn truncate(&self) -> Result<u64, DiskError> {
         let bytes = self.end.load(Ordering::Acquire).next_multiple_of(PAGE_BYTES) as u64;
-        self.file()?.file.set_len(bytes).map_err(|e| DiskError::io(&self.path, "truncate", e))?;
+        self.file()?.set_size(bytes)?;
         Ok(bytes)
     }
 
@@ -275,7 +276,7 @@ impl Segment {
 
     /// Syncs only `range`, with `msync`. An `fdatasync` would also write all the zeroed, dirty pages after it.
     pub fn sync_pages(&self, range: Range<usize>) -> io::Result<()> {
-        self.map.flush_range(range.start, range.len())
+        retry(|| self.map.flush_range(range.start, range.len()))
     }
 }
 
@@ -296,7 +297,7 @@ fn write_zeros(file: &OpenFile, bytes: u64) -> Result<(), DiskError> {
 /// Syncs only the header, and not the old records after it, which the kernel may never have written.
 pub(super) fn sync_header(file: &OpenFile) -> Result<(), DiskError> {
     let map = MmapRaw::map_raw(&file.file).map_err(|e| file.error("map", e))?;
-    map.flush_range(0, HEADER_BYTES).map_err(|e| file.error("sync", e))
+    retry(|| map.flush_range(0, HEADER_BYTES)).map_err(|e| file.error("sync", e))
 }
 
 /// Maps the whole segment file.

@@ -289,6 +289,11 @@ impl JournalState {
         self.synced.load(Ordering::Acquire)
     }
 
+    /// Returns the position after the last appended record.
+    pub fn end(&self) -> Position {
+        Position(self.appended.load(Ordering::Acquire))
+    }
+
     /// Records that all records up to `last_seq` have been appended.
     pub(super) fn publish(&self, last_seq: u64) {
         self.appended.store(last_seq, Ordering::Release);
@@ -476,8 +481,8 @@ impl JournalState {
 
     /// Syncs the header of the live segment at index `at`. The caller must hold the sync lock.
     ///
-    /// The header of the oldest remaining segment must be durable before older segments are released. Its frames are
-    /// not synced, because no caller asked for that and it would double the data written to disk.
+    /// The header of the oldest remaining segment must be durable before older segments are released. Its frames can
+    /// wait for the next periodic sync.
     fn sync_header(&self, at: usize) -> Result<(), StorageError> {
         self.check_poison()?;
         let segment = lock(&self.segments).live.get(at).and_then(|live| live.open.clone());

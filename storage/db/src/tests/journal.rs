@@ -6,19 +6,22 @@ use crate::journal::tests::harness::{segment_files, write_segments};
 use crate::journal::tests::power::{DurableFiles, recording_sync};
 use crate::journal::{Segment, SyncPages};
 use crate::{Db, Durability, Error, Tree};
-use ringkv_testbed::{copy_dir, files_under};
+use ringkv_storage::error::StorageError;
+use ringkv_testbed::{copy_dir, files_under, wait_until};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
 const VALUE: [u8; 1000] = [7; 1000];
 
-/// Opens a database with 16 KiB journal segments, which a few writes fill.
+/// Opens a database with 16 KiB journal segments, which a few writes fill. No background sync is ever due.
 pub(super) fn open_with_sync(dir: &Path, sync_pages: SyncPages) -> Db {
-    let builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).segment_bytes(16 << 10);
+    let mut builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).segment_bytes(16 << 10);
+    builder.sync_pause = Duration::MAX;
     builder.open_with_sync(dir, sync_pages).expect("opened")
 }
 
@@ -94,6 +97,52 @@ fn writes_before_a_syncing_call_survive_power_loss() {
     }
 }
 
+#[test]
+fn buffered_writes_survive_power_loss_after_a_close() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let durable = DurableFiles::default();
+    let db = open_with_sync(dir.path(), recording_sync(dir.path(), &durable));
+    put(&db.tree("t").expect("open tree"), 0..100);
+    drop(db);
+    assert_eq!(count(power_loss_image(dir.path(), &durable).path()), 100);
+}
+
+/// The second round runs without the thread that flushes, whose failure must not end the syncs.
+#[test]
+fn buffered_writes_of_an_idle_program_become_durable() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let durable = DurableFiles::default();
+    let db = Db::builder().open_with_sync(dir.path(), recording_sync(dir.path(), &durable)).expect("opened");
+    let tree = db.tree("t").expect("open tree");
+    for end in [50, 100] {
+        put(&tree, end - 50..end);
+        let is_durable = || count(power_loss_image(dir.path(), &durable).path()) == end as usize;
+        wait_until("the writes survive a power loss", is_durable);
+        db.core().job_sender.send(Job::Stop);
+    }
+}
+
+/// Only one sync fails, as in the kernel, which reports a lost write once.
+#[test]
+fn failed_background_sync_fails_all_later_writes_and_syncs() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let will_fail = Arc::new(AtomicBool::new(false));
+    let trigger = will_fail.clone();
+    let sync = move |segment: &Segment, range| match will_fail.swap(false, Ordering::SeqCst) {
+        true => Err(std::io::Error::from_raw_os_error(libc::EIO)),
+        false => segment.sync_pages(range),
+    };
+    let db = Db::builder().open_with_sync(dir.path(), Box::new(sync)).expect("opened");
+    let tree = db.tree("t").expect("open tree");
+    db.sync().expect("synced");
+    trigger.store(true, Ordering::SeqCst);
+    tree.put(b"k", b"v").expect("written");
+    wait_until("the background sync has run", || !trigger.load(Ordering::SeqCst));
+    for result in [db.sync(), tree.put(b"k", b"v")] {
+        std::assert_matches!(result, Err(Error::Storage(StorageError::Poisoned { .. })));
+    }
+}
+
 /// The write must stay invisible even after a later write reuses its sequence number.
 #[test]
 fn write_rejected_by_the_journal_is_never_visible() {
@@ -118,7 +167,7 @@ fn write_rejected_by_the_journal_is_never_visible() {
     std::fs::rename(&moved, &journal).expect("renamed");
     // The periodic check of the files may have run while the directory was away. It then stops the journal for good.
     let is_stopped = |result: Result<(), crate::Error>| match result {
-        Err(crate::Error::Storage(ringkv_storage::error::StorageError::Poisoned { .. })) => true,
+        Err(crate::Error::Storage(StorageError::Poisoned { .. })) => true,
         other => other.map(|()| false).expect("the journal works again"),
     };
     for n in 0..3u32 {

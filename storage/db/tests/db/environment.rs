@@ -1,10 +1,11 @@
-//! Tests of a database whose files are taken away, and of its file modes.
+//! Tests of a database whose files are taken away, of unusual machines, and of its file modes.
 
 use ringkv_db::{Db, Error};
-use ringkv_testbed::walk;
+use ringkv_testbed::{LoopDisk, can_run, rerun_test, walk};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 fn open(path: &Path) -> Db {
@@ -92,4 +93,39 @@ fn root_leaves_no_file_in_the_database_of_another_user() {
     let error = Db::builder().open(dir.path()).expect_err("the open must fail");
     assert!(error.to_string().contains("belongs to user 65534"), "{error}");
     assert_eq!(walk(dir.path()), files);
+}
+
+#[test]
+fn full_btrfs_takes_synced_writes_into_the_reserved_journal() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(dir.path(), "mkfs.btrfs -q", 128, 512) else { return };
+    let tree = open(&disk.path().join("db")).tree("t").unwrap();
+    tree.put_synced(b"key", b"value").unwrap();
+    disk.fill();
+    (0..20).for_each(|n| tree.put_synced(&[n], b"value").unwrap());
+    assert_eq!(tree.range(..).count(), 21);
+}
+
+#[test]
+fn transient_errors_of_system_calls_fail_no_write() {
+    const IS_TRACED: &str = "RINGKV_TEST_IS_TRACED";
+    if std::env::var_os(IS_TRACED).is_none() {
+        let calls = "pwrite64,msync,fsync,fallocate,ftruncate,?rename,?unlink,io_uring_enter";
+        if can_run("strace", Command::new("strace").args(["-o", "/dev/null", "true"])) {
+            for error in ["EAGAIN", "EINTR"] {
+                let mut strace = Command::new("strace");
+                strace.args(["-fqqo/dev/null", &format!("--inject={calls}:error={error}:when=1+2")]);
+                rerun_test(strace.env(IS_TRACED, "1"));
+            }
+        }
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    for round in 1..=2 {
+        let db = open(dir.path());
+        let tree = db.tree("t").unwrap();
+        (0..4).for_each(|n| tree.put_synced(&[round, n], &[7; 40_000]).unwrap());
+        db.flush().unwrap();
+        assert_eq!(tree.range(..).count(), 4 * usize::from(round));
+    }
 }

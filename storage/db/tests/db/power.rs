@@ -11,115 +11,58 @@ use super::child::{
 };
 use super::harness::open;
 use rand::RngExt;
-use ringkv_testbed::{or_skip, skip};
+use ringkv_testbed::{LoopDisk, skip};
 use std::fs::File;
+use std::io;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const ROUNDS: usize = 6;
-const DISK_BYTES: u64 = 2 << 30;
+const DISK_MIB: u64 = 2048;
 /// `EXT4_IOC_SHUTDOWN` and `XFS_IOC_GOINGDOWN`: `_IOR('X', 125, u32)`.
 const SHUTDOWN: libc::Ioctl = 0x8004_587d_u32 as libc::Ioctl;
 /// Shutdown flag that stops all writes, including those of the file system's journal.
 static NO_LOG_FLUSH: u32 = 2;
 
-/// A file system on a loop device. It is unmounted and deleted on drop.
-struct LoopDisk {
-    image: PathBuf,
-    mount_point: PathBuf,
-    dir: tempfile::TempDir,
-}
-
-fn run(program: &str, args: &[&str]) -> Result<(), String> {
-    let command = || format!("{program} {}", args.join(" "));
-    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("{}: {error}", command()))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!("{}: {}", command(), String::from_utf8_lossy(&output.stderr).trim())),
-    }
-}
-
-fn path_str(path: &Path) -> &str {
-    path.to_str().expect("the path is not UTF-8")
-}
-
-impl LoopDisk {
-    fn create(mkfs: &[&str]) -> Result<LoopDisk, String> {
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let disk = LoopDisk { image: dir.path().join("image"), mount_point: dir.path().join("at"), dir };
-        let image = File::create(&disk.image).and_then(|file| file.set_len(DISK_BYTES));
-        image.and_then(|()| std::fs::create_dir(&disk.mount_point)).map_err(|error| error.to_string())?;
-        run(mkfs[0], &[&mkfs[1..], &[path_str(&disk.image)]].concat())?;
-        disk.mount()?;
-        Ok(disk)
-    }
-
-    fn mount(&self) -> Result<(), String> {
-        run("mount", &["-o", "loop", path_str(&self.image), path_str(&self.mount_point)])
-    }
-
-    /// Shuts the file system down, so that nothing more reaches the device.
-    fn cut_power(&self) -> Result<(), String> {
-        let dir = File::open(&self.mount_point).map_err(|error| error.to_string())?;
-        // SAFETY: The ioctl reads one `u32`, and the pointer refers to a static `u32`.
-        let done = unsafe { libc::ioctl(dir.as_raw_fd(), SHUTDOWN, &raw const NO_LOG_FLUSH) };
-        if done == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().to_string()) }
-    }
-
-    /// Unmounts the file system. Retries for 5 s, because I/O of the killed process may keep it busy.
-    fn unmount(&self) {
-        for _ in 0..200 {
-            match run("umount", &[path_str(&self.mount_point)]) {
-                Ok(()) => return,
-                Err(_) => std::thread::sleep(Duration::from_millis(25)),
-            }
-        }
-        panic!("cannot unmount {}", self.mount_point.display());
-    }
-}
-
-impl Drop for LoopDisk {
-    fn drop(&mut self) {
-        // A successful test has already unmounted. A lazy unmount cleans up after a failed one.
-        let _ = run("umount", &["-l", path_str(&self.mount_point)]);
-        let _ = std::fs::remove_file(&self.image);
-    }
+/// Shuts the file system down, so that nothing more reaches the device.
+fn cut_power(disk: &LoopDisk) -> io::Result<()> {
+    let dir = File::open(disk.path())?;
+    // SAFETY: The ioctl reads one `u32`, and the pointer refers to a static `u32`.
+    let done = unsafe { libc::ioctl(dir.as_raw_fd(), SHUTDOWN, &raw const NO_LOG_FLUSH) };
+    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Checks that after each power loss the database holds a prefix of the writes that includes all synced ones. Batches
 /// must be atomic, and the last checkpoint must be complete.
-fn check_synced_writes_survive(mkfs: &[&str]) {
-    let Some(disk) = or_skip("a file system on a loop device", LoopDisk::create(mkfs)) else { return };
-    let db_dir = disk.mount_point.join("db");
-    let counters_path = disk.dir.path().join("counters");
+fn check_synced_writes_survive(mkfs: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(dir.path(), mkfs, DISK_MIB, 512) else { return };
+    let db_dir = disk.path().join("db");
+    let counters_path = dir.path().join("counters");
     let counters = SharedCounters::open(&counters_path);
     let mut lost = 0;
     for round in 0..ROUNDS {
         let before = counters.get(acked_slot(0));
-        let mut process = ChildProcess::start("synced-writers", &disk.mount_point, &counters_path);
+        let mut process = ChildProcess::start("synced-writers", disk.path(), &counters_path);
         process.wait_until("a synced write", || counters.get(acked_slot(0)) > before);
         std::thread::sleep(Duration::from_micros(rand::rng().random_range(0..600_000)));
         if round.is_multiple_of(3) {
             // Kill and restart the child first. All writes that recovery finds must be durable without a further write.
             process.kill();
             counters.set(acked_slot(0), 0);
-            process = ChildProcess::start("recovery", &disk.mount_point, &counters_path);
+            process = ChildProcess::start("recovery", disk.path(), &counters_path);
             process.wait_until("recovery", || counters.get(acked_slot(0)) > 0);
         }
         // Read the lower bound before the shutdown. Unlike in a real power loss, the child keeps running, and its later
         // acknowledgments are unreliable. On Linux 6.18, ext4 reports success for an interrupted sync of preallocated
         // blocks even though they stay marked as unwritten.
         let min = counters.get(acked_slot(0));
-        if let Err(error) = disk.cut_power() {
+        if let Err(error) = cut_power(&disk) {
             return skip(format!("cannot shut the file system down: {error}"));
         }
         process.kill();
         let max = counters.get(started_slot(0));
-        disk.unmount();
-        disk.mount().expect("cannot remount");
+        disk.remount();
         let db = open(&db_dir);
         let last = verify_last_write(&db, 0);
         assert!((min..=max).contains(&last), "round {round}: last write {last} not in {min}..={max}");
@@ -129,18 +72,17 @@ fn check_synced_writes_survive(mkfs: &[&str]) {
         assert_checkpoint_complete(&disk, &counters);
     }
     eprintln!("{} writes, {lost} unsynced writes lost", counters.get(acked_slot(0)));
-    disk.unmount();
 }
 
 fn assert_checkpoint_complete(disk: &LoopDisk, counters: &SharedCounters) {
     let number = counters.get(CHECKPOINT);
     let min = counters.get(IN_CHECKPOINT);
     if number > 0 {
-        let last = verify_last_write(&open(&disk.mount_point.join(format!("checkpoint-{number}"))), 0);
+        let last = verify_last_write(&open(&disk.path().join(format!("checkpoint-{number}"))), 0);
         assert!(last >= min, "checkpoint {number} ends at write {last}, before {min}");
     }
     // A checkpoint that was in progress either still has its temporary name or is complete.
-    let next = disk.mount_point.join(format!("checkpoint-{}", number + 1));
+    let next = disk.path().join(format!("checkpoint-{}", number + 1));
     if next.exists() {
         assert!(verify_last_write(&open(&next), 0) >= min);
         std::fs::remove_dir_all(next).unwrap();
@@ -149,10 +91,23 @@ fn assert_checkpoint_complete(disk: &LoopDisk, counters: &SharedCounters) {
 
 #[test]
 fn synced_writes_survive_ext4_shutdown() {
-    check_synced_writes_survive(&["mkfs.ext4", "-q", "-F"]);
+    check_synced_writes_survive("mkfs.ext4 -q -F");
 }
 
 #[test]
 fn synced_writes_survive_xfs_shutdown() {
-    check_synced_writes_survive(&["mkfs.xfs", "-q", "-f"]);
+    check_synced_writes_survive("mkfs.xfs -q -f");
+}
+
+#[test]
+fn buffered_writes_survive_a_shutdown_after_a_close() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(dir.path(), "mkfs.ext4 -q -F", 64, 512) else { return };
+    let tree = || open(&disk.path().join("db")).tree("t").unwrap();
+    let closed = tree();
+    (0..100u32).for_each(|n| closed.put(&n.to_be_bytes(), b"value").unwrap());
+    drop(closed);
+    cut_power(&disk).unwrap();
+    disk.remount();
+    assert_eq!(tree().range(..).count(), 100);
 }

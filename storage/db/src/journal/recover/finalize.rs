@@ -62,7 +62,7 @@ fn make_durable(root: &Root, segment: &ActiveSegment, end: usize, synced: Positi
         }
     }
     if file.size()? > bytes {
-        file.file.set_len(bytes).map_err(|e| file.error("truncate", e))?;
+        file.set_size(bytes)?;
     }
     file.sync()?;
     file.size()
