@@ -205,7 +205,7 @@ pub fn laptop() -> Facts {
         limits: Limits { open_files: Some(524_288), locked_bytes: Some(8 * MIB), ..Limits::default() },
         memory: Memory { ram_bytes: 8 * GIB, spare_bytes: Some(1), ..Memory::default() },
         disk: Disk {
-            file_system: Some("btrfs".to_owned()),
+            file_system: Some("xfs".to_owned()),
             total_bytes: Some(500 * GIB),
             free_bytes: Some(20 * GIB),
             direct_io: true,

@@ -89,7 +89,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let probes = Probes::run(supports_direct_io(dir.path()));
     let cores = plan::cores(&config, stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
-    plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
+    cores.iter().filter_map(|core| core.cpu).filter(|cpu| !allowed.contains(cpu)).try_for_each(affinity::check)?;
+    let host = plan::host(config.io_backend, &probes, cores.len())?;
     let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
     check_growth(&dir, stores, &store_limits, open_files)?;
     tls.iter().try_for_each(|tls| tls.workers().start(stores))?;
@@ -103,9 +104,6 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let first_map = map.get();
     let membership = map.membership();
 
-    let others: Vec<_> = first_map.nodes.iter().filter(|node| node.id != membership.node).collect();
-    let memlock_bytes = plan::memlock_per_core(&config, &probes, &others, cores.len());
-    let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
     // This step cannot be undone, so it follows every check that can refuse the start.
     dir.grow(stores)?;
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
@@ -130,7 +128,6 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
         data_dir: dir.path(),
         host,
         spin: config.spin,
-        memlock_bytes: usize::try_from(memlock_bytes).unwrap_or(usize::MAX),
         limits,
         tls: tls.as_ref(),
         dialer: Tls::link_dialer(tls.as_ref()),
@@ -235,7 +232,6 @@ struct CoreLauncher<'a> {
     data_dir: &'a Path,
     host: HostPlan,
     spin: Duration,
-    memlock_bytes: usize,
     limits: ConnLimits,
     tls: Option<&'a Tls>,
     dialer: Dialer,
@@ -286,7 +282,6 @@ impl CoreLauncher<'_> {
             mailbox: mailbox.clone(),
             messages,
             limits: self.limits,
-            memlock_bytes: self.memlock_bytes,
         };
         Ok((mailbox, crate::host::start(kind, core, self.factory.clone(), self.exit_tx.clone())?))
     }

@@ -5,8 +5,12 @@
 use super::nullable;
 use serde::{Deserialize, Serialize};
 
-/// The least locked memory with which a core can use io_uring, in bytes.
-pub const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
+/// Returns the limit on locked memory that `cores` cores need for io_uring, in bytes.
+///
+/// Recent kernels count the queues, which take 96 KiB per core. glommio refuses a limit below 512 KiB.
+pub fn memlock_bytes_needed(cores: u64) -> u64 {
+    cores.saturating_mul(96 << 10).max(512 << 10)
+}
 
 /// The facts about one process and its machine.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use bytesize::ByteSize;
-use ringkv_wire::store_status::host::{Facts, MEMLOCK_BYTES_MIN};
+use ringkv_wire::store_status::host::{Facts, memlock_bytes_needed};
 
 use super::finding::Severity::{Error, Note, Warning};
 use super::finding::{Check, Findings, Reporter};
@@ -146,12 +146,12 @@ fn locked_memory_severity(subject: &Subject) -> super::Severity {
 
 fn locked_memory(subject: &Subject, mut out: Reporter<'_>) {
     let cores = subject.facts.node.as_ref().map_or(subject.stores(), |node| node.cores);
-    let needed = cores.saturating_mul(MEMLOCK_BYTES_MIN);
+    let needed = memlock_bytes_needed(cores);
     if let Some(limit) = subject.facts.limits.locked_bytes.filter(|&limit| limit < needed)
         && !subject.has_chosen_epoll()
     {
-        let problem = "The limit on locked memory is too low for io_uring, which needs 512 KiB per core.";
-        let remedy = "Raise `ulimit -l` to 2 MiB per core (systemd: LimitMEMLOCK=infinity; Docker: --ulimit \
+        let problem = "The limit on locked memory is too low for io_uring, which needs 96 KiB per core.";
+        let remedy = "Raise `ulimit -l` to 1 MiB per core (systemd: LimitMEMLOCK=infinity; Docker: --ulimit \
                       memlock=-1) before the node starts.";
         let observed = format!("{} for {}", ByteSize(limit), count(cores as usize, "core"));
         out.add(locked_memory_severity(subject), problem, remedy).on(subject, observed);
@@ -279,6 +279,8 @@ fn file_system(subject: &Subject, mut out: Reporter<'_>) {
         "nfs" | "smb" | "9p" | "ceph" | "fuse" => {
             (Warning, "The data directory is on a network or FUSE file system, where fsync and locks may not hold.")
         }
+        "zfs" | "bcachefs" => (Warning, "The file system is copy-on-write, so a store can stop when it is full."),
+        "btrfs" => (Note, "The file system is copy-on-write. If it has snapshots, a store can stop when it is full."),
         "overlay" => (Note, "The data directory is in a container's own layer, and is deleted with the container."),
         _ => return,
     };

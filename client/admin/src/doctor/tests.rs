@@ -21,7 +21,7 @@ fn kinds(findings: &Findings) -> Vec<(Check, Severity)> {
 #[test]
 fn each_bad_fact_yields_exactly_its_finding() {
     type Edit = fn(&mut Facts);
-    let cases: [(Check, Severity, Edit); 28] = [
+    let cases: [(Check, Severity, Edit); 30] = [
         (Kernel, Warning, |f| f.kernel = Some("5.15.0-91-generic".to_owned())),
         (IoUring, Warning, |f| f.io_uring_error = Some("Operation not permitted".to_owned())),
         (IoUring, Warning, |f| node(f).fallback_reason = Some("Cannot allocate memory".to_owned())),
@@ -44,6 +44,8 @@ fn each_bad_fact_yields_exactly_its_finding() {
         (FileSystem, Warning, |f| f.disk.file_system = Some("tmpfs".to_owned())),
         (FileSystem, Warning, |f| f.disk.file_system = Some("nfs".to_owned())),
         (FileSystem, Note, |f| f.disk.file_system = Some("overlay".to_owned())),
+        (FileSystem, Note, |f| f.disk.file_system = Some("btrfs".to_owned())),
+        (FileSystem, Warning, |f| f.disk.file_system = Some("zfs".to_owned())),
         (DirectIo, Warning, |f| f.disk.direct_io = false),
         (Fsync, Note, |f| f.disk.fsync_us = Some(15_000)),
         (Fsync, Warning, |f| f.disk.fsync_us = Some(80_000)),
@@ -93,10 +95,15 @@ fn healthy_clusters_get_no_alarm() {
     for (nodes, replicas, shard_bits) in [(3, 3, 0), (3, 3, 4), (4, 3, 4), (7, 5, 6), (30, 3, 4)] {
         assert_eq!(found(&Scene::new(nodes, replicas, shard_bits)), []);
     }
-    // Three nodes of eight cores exceed the default limit on locked memory together.
+    let many_cores = examine(&Scene::new(3, 3, 4), &at_rest(), |id, facts| {
+        own_machine(id, facts);
+        (facts.cpus, node(facts).cores, facts.limits.locked_bytes) = (Some(64), 64, Some(8 * MIB));
+    });
+    assert_eq!(kinds(&many_cores.findings), []);
+    // Three nodes of many cores exceed the default limit on locked memory together.
     let report = examine(&Scene::new(3, 3, 4), &at_rest(), |_, facts| {
         facts.clock.is_synchronized = Some(false);
-        node(facts).fallback_reason = Some("each core may lock only 341 KiB".to_owned());
+        node(facts).fallback_reason = Some("a core cannot start on io_uring".to_owned());
     });
     assert_eq!(kinds(&report.findings), [(IoUring, Note)]);
 }

@@ -45,7 +45,12 @@ impl SharedFacts {
         let machine = Machine::detect();
         let dir = dir.to_owned();
         let probes = probes.clone();
-        let collect = move || facts::collect(&machine, &dir, &probes);
+        let allowed = crate::sys::affinity::allowed_cpus();
+        let isolated = cores.iter().filter_map(|core| core.cpu).filter(|cpu| !allowed.contains(cpu)).count() as u64;
+        let collect = move || {
+            let facts = facts::collect(&machine, &dir, &probes);
+            Facts { cpus: facts.cpus.map(|cpus| cpus + isolated), ..facts }
+        };
         let shared = watch::Sender::new(Facts { node: Some(node), ..collect() });
 
         // A task sends the ticks, so the channel closes and the thread ends when the node's runtime does.

@@ -1,6 +1,6 @@
 //! Startup decisions as pure functions: store placement, CPU pinning, the I/O backend and resource limits.
 
-use crate::boot::probe::{MEMLOCK_BYTES_MIN, Probes};
+use crate::boot::probe::Probes;
 use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, PEER_SOCKETS};
@@ -9,10 +9,8 @@ use ringkv_core::space::default_reserve_bytes;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::disk::file_cache;
 use ringkv_wire::limits::STORES_MAX;
-use ringkv_wire::ring::topology::{NodeInfo, NodeState};
+use ringkv_wire::store_status::host::memlock_bytes_needed;
 
-/// The preferred amount of locked memory per glommio executor, in bytes.
-const MEMLOCK_BYTES: u64 = 2 << 20;
 /// File descriptors of the main thread: the standard streams, its runtime, the listener, gossip and the directory lock.
 const NODE_DESCRIPTORS: u64 = 16;
 /// File descriptors of a store: its event loop, WAL and manifest, the tables that it writes, and admin connections.
@@ -50,12 +48,12 @@ pub fn new_stores(config: &Config, usable_cpus: usize, budget: Budget) -> u16 {
 
 /// Assigns `stores` stores to core threads round-robin and selects a CPU for each thread.
 ///
-/// The result has at most one thread per store. `allowed` lists the CPUs that the process may use, and its
-/// quota covers `usable_cpus` of them. A node under a quota, or with fewer stores than CPUs, probably shares the
-/// machine. It is not pinned by default, because all such nodes would choose the same CPUs.
+/// The result has at most one thread per store. `allowed` lists the CPUs of the affinity mask, the best first, and the
+/// process's quota covers `usable_cpus` of them. A node under a quota, or with fewer stores than CPUs, probably shares
+/// the machine. It is not pinned by default, because all such nodes would choose the same CPUs.
 ///
 /// # Errors
-/// Fails if the configured CPU list is too short or names a CPU that is not in `allowed`.
+/// Fails if the configured CPU list is too short. It may name CPUs outside `allowed`, such as isolated ones.
 pub fn cores(
     config: &Config,
     stores: u16,
@@ -70,9 +68,6 @@ pub fn cores(
             if cpus.len() < count {
                 return Err(ConfigError(format!("pin: {} CPUs listed for {count} core threads", cpus.len())));
             }
-            if let Some(cpu) = cpus.iter().find(|cpu| !allowed.contains(cpu)) {
-                return Err(ConfigError(format!("CPU {cpu} is not in this process's affinity mask {allowed:?}")));
-            }
             cpus.clone()
         }
         (Pin::Auto, _) if count <= allowed.len() && !is_shared => allowed.to_vec(),
@@ -80,23 +75,6 @@ pub fn cores(
     };
     let stores_of = |core: usize| (0..stores).filter(|store| usize::from(*store) % count == core).collect();
     Ok((0..count).map(|core| CorePlan { cpu: cpus.get(core).copied(), stores: stores_of(core) }).collect())
-}
-
-/// Returns the locked-memory budget of each glommio executor, in bytes (at most 2 MiB).
-///
-/// `RLIMIT_MEMLOCK` applies per user, so the limit is divided among the nodes on this machine, each of which is assumed
-/// to run `executors` executors. They are this node, and those of the `others` that are not dead or replaced and have a
-/// loopback address or the IP address that this node binds. Names are not resolved and nodes may join later, so the
-/// count may be too low. A core then fails to start on glommio, and falls back to epoll.
-pub fn memlock_per_core(config: &Config, probes: &Probes, others: &[&NodeInfo], executors: usize) -> u64 {
-    let Some(limit) = probes.lockable_bytes else { return MEMLOCK_BYTES };
-    let is_local = |node: &NodeInfo| {
-        let ip = node.address.socket_addr().map(|address| address.ip());
-        node.address.is_loopback() || ip == Some(config.listen.ip())
-    };
-    let may_run = |node: &NodeInfo| matches!(node.state, NodeState::Active | NodeState::Draining);
-    let colocated_nodes = 1 + others.iter().filter(|node| may_run(node) && is_local(node)).count();
-    (limit / (colocated_nodes * executors.max(1)) as u64).min(MEMLOCK_BYTES)
 }
 
 /// The selected I/O backend.
@@ -119,18 +97,19 @@ impl std::fmt::Display for HostPlan {
     }
 }
 
-/// Selects the I/O backend. `memlock_bytes` is the result of [`memlock_per_core`].
+/// Selects the I/O backend of `cores` core threads.
+///
+/// `RLIMIT_MEMLOCK` applies per user, so other processes may leave too little. A core then fails to start on glommio.
 ///
 /// # Errors
-/// Fails if `choice` is glommio but io_uring is unavailable or `memlock_bytes` is below 512 KiB.
-pub fn host(choice: IoBackendChoice, probes: &Probes, memlock_bytes: u64) -> Result<HostPlan, ConfigError> {
+/// Fails if `choice` is glommio, but io_uring is unavailable or the limit on locked memory is too low.
+pub fn host(choice: IoBackendChoice, probes: &Probes, cores: usize) -> Result<HostPlan, ConfigError> {
+    let needed_bytes = memlock_bytes_needed(cores as u64);
     let fast = match &probes.uring {
         Err(_) => Err("io_uring is unavailable".to_owned()),
-        Ok(()) if memlock_bytes < MEMLOCK_BYTES_MIN => Err(format!(
-            "each core may lock only {} KiB but needs {} KiB",
-            memlock_bytes >> 10,
-            MEMLOCK_BYTES_MIN >> 10
-        )),
+        Ok(()) if probes.lockable_bytes.is_some_and(|bytes| bytes < needed_bytes) => {
+            Err(format!("io_uring needs {} KiB of locked memory", needed_bytes >> 10))
+        }
         Ok(()) => Ok(HostKind::Glommio),
     };
     let (kind, fallback_reason) = match (choice, fast) {
@@ -241,7 +220,7 @@ mod tests {
         // With more threads than CPUs, no thread is pinned.
         assert_eq!(plan("--cores 2", 2, &[0]), [(None, vec![0]), (None, vec![1])]);
         assert!(cores(&config("--pin 1"), 2, &[0, 1], 2).is_err());
-        assert!(cores(&config("--pin 7"), 1, &[0, 1], 2).is_err());
+        assert_eq!(plan("--cores 6-7", 2, &[0, 1]), [(Some(6), vec![0]), (Some(7), vec![1])]);
     }
 
     #[test]
@@ -258,22 +237,16 @@ mod tests {
     }
 
     #[test]
-    fn locked_memory_is_shared_by_the_nodes_of_a_machine() {
-        let member = |id, address: &str| NodeInfo::new(ringkv_wire::ids::NodeId(id), address.parse().unwrap(), 1);
-        let dead = NodeInfo { state: NodeState::Dead, ..member(5, "127.0.0.5:1") };
-        let members = [&member(2, "127.0.0.2:1"), &member(3, "10.0.0.1:1"), &member(4, "db1:2"), &dead];
-        let config = config("");
+    fn io_uring_needs_the_permission_and_locked_memory_for_all_cores() {
         let probes = |lockable_bytes| Probes { uring: Ok(()), direct_io: true, lockable_bytes };
-        assert_eq!(memlock_per_core(&config, &probes(None), &members, 2), MEMLOCK_BYTES);
-        assert_eq!(memlock_per_core(&config, &probes(Some(8 << 20)), &members, 2), 2 << 20);
-        assert_eq!(memlock_per_core(&config, &probes(Some(2 << 20)), &members, 2), 512 << 10);
-        let low_memlock = host(IoBackendChoice::Auto, &probes(Some(64 << 10)), 64 << 10).unwrap();
-        assert_eq!(low_memlock.kind, HostKind::Epoll);
-        assert!(low_memlock.to_string().contains("because each core may lock only 64 KiB"), "{low_memlock}");
-        assert!(host(IoBackendChoice::Glommio, &probes(Some(64 << 10)), 64 << 10).is_err());
+        let automatic = |limit, cores| host(IoBackendChoice::Auto, &probes(limit), cores).unwrap().to_string();
+        assert_eq!(automatic(None, 1024), "glommio");
+        assert_eq!(automatic(Some(8 << 20), 64), "glommio");
+        assert_eq!(automatic(Some(8 << 20), 128), "epoll because io_uring needs 12288 KiB of locked memory");
+        assert!(host(IoBackendChoice::Glommio, &probes(Some(64 << 10)), 1).is_err());
         let forbidden = Probes { uring: Err("EPERM".into()), ..probes(None) };
-        assert_eq!(host(IoBackendChoice::Auto, &forbidden, MEMLOCK_BYTES).unwrap().kind, HostKind::Epoll);
-        assert!(host(IoBackendChoice::Glommio, &forbidden, MEMLOCK_BYTES).unwrap_err().to_string().contains("EPERM"));
+        assert_eq!(host(IoBackendChoice::Auto, &forbidden, 1).unwrap().kind, HostKind::Epoll);
+        assert!(host(IoBackendChoice::Glommio, &forbidden, 1).unwrap_err().to_string().contains("EPERM"));
     }
 
     #[test]

@@ -43,8 +43,6 @@ pub struct CoreConfig {
     pub messages: mpsc::Receiver<CoreMessage>,
     /// The connection limits of each store.
     pub limits: ConnLimits,
-    /// Bytes of locked memory that the glommio host may use for this core.
-    pub memlock_bytes: usize,
 }
 
 /// The connection limits of one store.

@@ -8,6 +8,7 @@
 
 mod conn;
 mod dial;
+mod io_memory;
 mod reactor;
 mod remote_waker;
 mod socket;
@@ -46,20 +47,11 @@ const RECEIVE_BUFFERS: u16 = 64;
 const RECEIVE_BUFFER_BYTES: u32 = 32 << 10;
 /// The io_uring buffer group ID of the receive buffers.
 const RECEIVE_GROUP: u16 = 0;
-/// glommio registers its I/O memory with each of its 3 io_uring instances, and each counts toward `RLIMIT_MEMLOCK`.
-const EXECUTOR_URINGS: usize = 3;
-/// Bounds on the executor's I/O memory. It needs little, because data goes through the raw io_uring instance.
-const EXECUTOR_BYTES_MIN: usize = 64 << 10;
-const EXECUTOR_BYTES_MAX: usize = 1 << 20;
+/// The size of the executor's own queues, which count as locked memory and carry only its timers.
+const EXECUTOR_QUEUE_ENTRIES: usize = 16;
 /// A century, which turns preemption off. If a preemption arrives before the executor's first task of a round, glommio
 /// concludes that it is idle, and sleeps although tasks are ready. Any pause of the thread can cause that.
 const PREEMPT_INTERVAL: Duration = Duration::from_secs(100 * 365 * 86_400);
-
-/// Returns the executor's I/O memory size for a core with `budget_bytes` of locked memory.
-fn executor_bytes(budget_bytes: usize) -> usize {
-    let share = budget_bytes / EXECUTOR_URINGS;
-    (share - share % 4096).clamp(EXECUTOR_BYTES_MIN, EXECUTOR_BYTES_MAX)
-}
 
 /// The io_uring backend of one store's [`NodeHost`].
 pub(super) struct GlommioHost {
@@ -97,10 +89,14 @@ pub fn start<T: StoreFactory>(
         }
         match build_executor(&core) {
             Ok((executor, reactor)) => {
-                // The caller is blocked on the receiver, so the send cannot fail.
-                let _ = ready_tx.send(Ok(()));
                 let panic_guard = PanicGuard::new(&core, exit_tx.clone());
-                if let Err(e) = executor.run(run_core(core, root, reactor, factory, exit_tx)) {
+                let main = async {
+                    io_memory::unlock();
+                    // The caller is blocked on the receiver, so the send cannot fail.
+                    let _ = ready_tx.send(Ok(()));
+                    run_core(core, root, reactor, factory, exit_tx).await
+                };
+                if let Err(e) = executor.run(main) {
                     panic_guard.report_exit(&format!("the core's io_uring instance failed: {e}"));
                 }
             }
@@ -122,7 +118,8 @@ fn build_executor(core: &CoreConfig) -> io::Result<(LocalExecutor, Reactor)> {
     let provided = ProvidedBuffers::new(&uring, RECEIVE_GROUP, RECEIVE_BUFFERS, RECEIVE_BUFFER_BYTES)?;
     let executor = LocalExecutorBuilder::new(Placement::Unbound)
         .name("core")
-        .io_memory(executor_bytes(core.memlock_bytes))
+        .io_memory(io_memory::BYTES)
+        .ring_depth(EXECUTOR_QUEUE_ENTRIES)
         .preempt_timer(PREEMPT_INTERVAL)
         .make()
         .map_err(|e| io::Error::other(format!("cannot start the glommio executor: {e}")))?;

@@ -4,6 +4,7 @@ mod admission;
 mod environment;
 mod harness;
 mod logging;
+mod machine;
 mod packaging;
 mod starvation;
 mod upgrades;

@@ -1,6 +1,6 @@
 //! Runtime detection of io_uring and resource limits. Features are tested by using them.
 
-pub use ringkv_wire::store_status::host::MEMLOCK_BYTES_MIN;
+use std::io::ErrorKind;
 
 /// The results of probing the machine.
 #[derive(Clone, Debug)]
@@ -43,7 +43,10 @@ pub fn probe_uring() -> Result<(), String> {
         let uring = io_uring::IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(8);
         let uring: io_uring::IoUring = uring.map_err(|e| e.to_string())?;
         // A seccomp filter may allow `io_uring_setup` but deny `io_uring_enter`.
-        uring.submit().map(drop).map_err(|e| e.to_string())
+        match uring.submit() {
+            Err(e) if !matches!(e.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => Err(e.to_string()),
+            _ => Ok(()),
+        }
     };
     // Probe on a separate thread. When the kernel later tears the instance down, it interrupts the thread that used it,
     // in the middle of any system call.

@@ -189,7 +189,6 @@ impl TestCore {
             mailbox: mailbox.clone(),
             messages,
             limits,
-            memlock_bytes: 1 << 20,
         };
         let (exit_tx, ended) = tokio::sync::mpsc::unbounded_channel();
         let thread = host::start(kind, core, factory, exit_tx).unwrap();

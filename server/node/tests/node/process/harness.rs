@@ -6,7 +6,7 @@ use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, StoreId};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -37,6 +37,11 @@ impl NodeEnv {
 
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
+    }
+
+    /// Makes the data directory a link to `path`.
+    pub fn place_data_in(&self, path: &Path) {
+        std::os::unix::fs::symlink(path, self.data_dir()).unwrap();
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -80,7 +85,10 @@ impl Node {
     pub fn spawn_in_shell(node_env: &NodeEnv, setup: &str, extra_args: &[&str]) -> Node {
         let mut command = in_shell(setup, env!("CARGO_BIN_EXE_kvnode"));
         command.arg("--data-dir").arg(node_env.data_dir());
-        command.args(["--pin", "none", "--spin-us", "0"]);
+        command.args(["--spin-us", "0"]);
+        if !extra_args.contains(&"--pin") {
+            command.args(["--pin", "none"]);
+        }
         if !extra_args.contains(&"--io-backend") {
             command.args(["--io-backend", "epoll"]);
         }

@@ -12,11 +12,12 @@ const FSYNC_SAMPLES: usize = 15;
 const FSYNC_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The names of file systems by their magic numbers, from statfs(2).
-const FILE_SYSTEMS: [(u32, &str); 15] = [
+const FILE_SYSTEMS: [(u32, &str); 16] = [
     (0x0000_ef53, "ext4"),
     (0x5846_5342, "xfs"),
     (0x9123_683e, "btrfs"),
     (0x2fc1_2fc1, "zfs"),
+    (0xca45_1a4e, "bcachefs"),
     (0xf2f5_2010, "f2fs"),
     (0x0102_1994, "tmpfs"),
     (0x8584_58f6, "ramfs"),
