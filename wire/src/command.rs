@@ -51,6 +51,10 @@ pub enum Check {
     /// Always holds. As the last condition in its shard, it lets the command pass the
     /// [turn](crate::transaction::turn) of this owner.
     Turn(u64),
+    /// The key does not exist, and has not existed since this applied index of its shard or of an ancestor. The check
+    /// may also fail without cause, for example after a split. Only a transaction can have it, because the leader's
+    /// vote decides it. It needs [`Feature::AbsentSince`](crate::protocol::Feature::AbsentSince).
+    AbsentSince(u64),
 }
 
 /// One read or write of a command.
@@ -214,10 +218,18 @@ impl Command {
 
     /// Checks the limits on keys, values, TTLs and the command as a whole.
     pub fn validate(&self) -> Result<(), Invalid> {
+        if self.has_absent_since() {
+            return Err(Invalid::Size("it has a condition that only a transaction can have"));
+        }
         self.validate_within(limits::OPERATIONS_MAX)
     }
 
-    /// Like [`Command::validate`], with another limit on the number of conditions and steps.
+    /// Returns whether a condition is a [`Check::AbsentSince`].
+    pub fn has_absent_since(&self) -> bool {
+        self.conditions.iter().any(|condition| matches!(condition.check, Check::AbsentSince(_)))
+    }
+
+    /// Like [`Command::validate`], for a command of a transaction, with its limit on conditions and steps.
     pub(crate) fn validate_within(&self, items_max: usize) -> Result<(), Invalid> {
         if let Some(key) = self.keys().find(|key| !(1..=limits::KEY_BYTES_MAX).contains(&key.len())) {
             return Err(Invalid::KeyBytes(key.len()));
@@ -302,6 +314,7 @@ impl Command {
                 Check::Absent => (3, 0),
                 Check::Present => (4, 0),
                 Check::Turn(owner) => (5, *owner),
+                Check::AbsentSince(index) => (6, *index),
             };
             put([kind, 0], key, check.data(), version);
         }
@@ -330,10 +343,11 @@ impl Command {
     /// # Errors
     /// Fails on truncated or trailing bytes, an unknown kind, a field that the kind does not use, or a violated limit.
     pub fn decode(key: &Bytes, value: Bytes) -> Result<Command, WireError> {
-        Command::decode_within(key, value, limits::OPERATIONS_MAX)
+        let command = Command::decode_within(key, value, limits::OPERATIONS_MAX)?;
+        ensure(!command.has_absent_since(), "condition", 6).map(|()| command)
     }
 
-    /// Like [`Command::decode`], with another limit on the number of conditions and steps.
+    /// Like [`Command::decode`], for a command of a transaction, with its limit on conditions and steps.
     pub(crate) fn decode_within(key: &Bytes, value: Bytes, items_max: usize) -> Result<Command, WireError> {
         let [conditions, steps, value_reads] = header_counts(&value);
         check_limit("conditions and steps", conditions + steps, items_max)?;
@@ -381,6 +395,7 @@ impl Item {
             (3, 0, 0, 0) => Check::Absent,
             (4, 0, 0, 0) => Check::Present,
             (5, 0, 0, owner) => Check::Turn(owner),
+            (6, 0, 0, index) => Check::AbsentSince(index),
             _ => return Err(WireError::invalid("condition", self.kind)),
         };
         Ok(Condition { key: self.key, check })
@@ -410,6 +425,16 @@ impl Item {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_transaction_may_check_that_a_key_has_stayed_absent() {
+        let conditions = vec![Condition { key: "a".into(), check: Check::AbsentSince(0x401) }];
+        let command = Command { conditions, steps: Vec::new() };
+        let (key, value) = command.encode();
+        assert_eq!(&value[HEADER_BYTES..], b"\x06\0\0\0\0\0\0\0\x01\x04\0\0\0\0\0\0");
+        assert!(command.validate().is_err() && Command::decode(&key, value.clone()).is_err());
+        assert_eq!(Command::decode_within(&key, value, 1), Ok(command));
+    }
 
     #[test]
     fn encoding_matches_the_specification_and_rejects_damage() {

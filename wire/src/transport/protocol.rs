@@ -60,6 +60,8 @@ pub enum Feature {
     MetaNotices,
     /// Reads that are served only from memory.
     CachedReads,
+    /// The condition that a key has stayed absent.
+    AbsentSince,
 }
 
 impl Feature {
@@ -67,6 +69,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::Sweeps | Feature::MetaNotices | Feature::CachedReads => 13,
+            Feature::AbsentSince => 14,
         }
     }
 }

@@ -58,7 +58,7 @@ pub struct Evaluation {
 pub fn reads(command: &Command) -> impl Iterator<Item = (&Bytes, usize)> {
     let checked = command.conditions.iter().map(|condition| match &condition.check {
         Check::Value(expected) => (&condition.key, expected.len()),
-        Check::Version(_) | Check::Absent | Check::Present | Check::Turn(_) => (&condition.key, 0),
+        _ => (&condition.key, 0),
     });
     checked.chain(command.steps.iter().filter_map(|step| Some((&step.key, wanted_bytes(step)?))))
 }
@@ -118,7 +118,8 @@ pub fn evaluate<'s>(
 
 fn holds(check: &Check, stored: Option<&Stored>) -> bool {
     match (check, stored) {
-        (Check::Absent, None) | (Check::Present, Some(_)) | (Check::Turn(_), _) => true,
+        // The leader adds the key's history to its vote, because the replicas remember different parts of it.
+        (Check::Absent | Check::AbsentSince(_), None) | (Check::Present, Some(_)) | (Check::Turn(_), _) => true,
         (Check::Version(expected), Some(stored)) => stored.version == *expected,
         (Check::Value(expected), Some(stored)) => stored.value_up_to(expected.len()) == Some(expected),
         _ => false,

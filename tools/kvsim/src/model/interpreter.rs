@@ -27,7 +27,7 @@ impl Interpreter<'_> {
             let holds = match &condition.check {
                 Check::Version(version) => record.is_some_and(|record| record.version == *version),
                 Check::Value(value) => record.is_some_and(|record| record.value == *value),
-                Check::Absent => record.is_none(),
+                Check::Absent | Check::AbsentSince(_) => record.is_none(),
                 Check::Present => record.is_some(),
                 Check::Turn(_) => true,
             };

@@ -135,7 +135,7 @@ fn check_name(check: &Check) -> &'static str {
     match check {
         Check::Version(_) => "if-version",
         Check::Value(_) => "if-value",
-        Check::Absent => "if-absent",
+        Check::Absent | Check::AbsentSince(_) => "if-absent",
         Check::Present => "if-present",
         Check::Turn(_) => "in-turn",
     }

@@ -202,6 +202,10 @@ impl EntryState {
         self.inputs.get(keyspace, key)
     }
 
+    pub(super) fn has_written(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
+        self.writes.iter().any(|write| write.keyspace == keyspace && write.key == key)
+    }
+
     fn execute(&mut self, keyspace: KeyspaceId, command: &Command, version: u64, log_time_ms: u64) -> WriteResult {
         match evaluate(command, |key| self.inputs.get(keyspace, key), version, log_time_ms) {
             Ok(evaluation) => {

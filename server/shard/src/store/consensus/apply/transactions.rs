@@ -8,13 +8,15 @@ use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::Slot;
 use ringkv_core::command::Stored;
 use ringkv_core::sessions::ApplyDecision;
-use ringkv_core::transaction::{AppliedDecision, AppliedPrepare, KeyWrite, PreparedWrite, PreparedWrites};
-use ringkv_wire::command::Command;
+use ringkv_core::transaction::{AppliedDecision, AppliedPrepare, KeyWrite, PreparedWrite, PreparedWrites, Removals};
+use ringkv_storage::tree::LookupKey;
+use ringkv_wire::command::{Abort, AbortReason, Check, Command};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{AttemptId, Decision, Part, Record, RecordKind};
+use ringkv_wire::transaction::peer::PartResult;
 use ringkv_wire::version;
 
 /// Iterates over the commands that `records` evaluate, each with its keyspace.
@@ -78,12 +80,13 @@ impl ApplyHandler<'_> {
     fn apply_prepare(&mut self, slot: Slot, entry: &Entry, id: AttemptId, part: &Part, state: &EntryState) {
         let key = self.shards[slot].key();
         let now_ns = self.env.timing.iteration_start().boot_ns;
-        let applied = &mut self.shards[slot].replica.transactions;
+        let RaftReplica { transactions: applied, removals, .. } = &mut self.shards[slot].replica;
         let leader = self.consensus.transactions.leader_mut(key, entry.term);
         // Every replica stores the writes, but only the leader that has proposed the part needs its results.
         let votes = leader.is_some();
-        let result =
+        let mut result =
             applied.prepare(id, part, entry.index, entry.log_time_ms, votes, |keyspace, key| state.get(keyspace, key));
+        check_absences(part, removals, state, result.as_mut());
         debug_assert_eq!(result.is_some(), votes, "a leader must get a result for its vote");
         self.counters.parts_prepared += 1;
         let Some((leader, result)) = leader.zip(result) else { return };
@@ -138,6 +141,26 @@ impl ApplyHandler<'_> {
             leader.coordinator.on_decided(now_ns, applied, &mut leader.out);
         }
         result
+    }
+}
+
+/// Fails each command of the leader's `result` that has a [`Check::AbsentSince`] whose key may have come and gone.
+///
+/// The part has locked the key, so the answer holds until the commit. Followers track the key too, for a failover.
+fn check_absences(part: &Part, removals: &mut Removals, state: &EntryState, mut result: Option<&mut PartResult>) {
+    for (number, (keyspace, command)) in part.commands().enumerate() {
+        for (at, condition) in command.conditions.iter().enumerate() {
+            let Check::AbsentSince(index) = condition.check else { continue };
+            let hash = LookupKey::new(keyspace, &condition.key).hash;
+            removals.track(hash);
+            // The writes of the earlier records of this entry are not in `removals` yet.
+            if let Some(result) = &mut result
+                && (removals.may_be_removed_after(hash, index) || state.has_written(keyspace, &condition.key))
+            {
+                let reason = AbortReason::ConditionFailed;
+                result.commands[number] = Err(Abort { reason, at: at as u16, current_version: None, version: 0 });
+            }
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use ringkv_core::transaction::Request;
 use ringkv_wire::ids::{Now, Position};
 use ringkv_wire::limits::FRAME_BYTES_MAX;
 use ringkv_wire::msg::client::RequestHeader;
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::{Transaction, decode_request};
 
@@ -49,6 +50,11 @@ impl TransactionHandler<'_> {
         let (token, transaction) = decode_request(payload).map_err(|_| Status::Malformed)?;
         if header.deadline_ms == 0 {
             return Err(Status::Expired);
+        }
+        // An older node could not decode the entry. The client may also have a newer map than this store.
+        let has_absent_since = transaction.commands.iter().any(|(_, command)| command.has_absent_since());
+        if has_absent_since && !self.env.map.has_feature(Feature::AbsentSince) {
+            return Err(Status::Busy);
         }
         let home = self.check_home(slot, header.epoch, &transaction)?;
         let replica = &self.shards[slot].replica;
