@@ -6,6 +6,8 @@ metadata:
   name: ringkv-proxy
 spec:
   selector: {app.kubernetes.io/name: ringkv-proxy}
+  # A SCAN that moves to another proxy costs that one a search for its cursor.
+  sessionAffinity: ClientIP
   ports:
     - {name: redis, port: 6380, targetPort: redis}
 ---

@@ -1,13 +1,14 @@
 //! Cluster mode: executes Redis commands on a ringkv cluster.
 //!
-//! The commands that a client has sent together form a [`Pipeline`]. The pipeline is split into batches of commands
-//! that do not conflict on a key. The batches run one after another, each as concurrent calls of the ringkv client.
+//! The commands that a client has sent together form a [`Pipeline`]. The pipeline is split into batches, which run one
+//! after another. The [`PipelineOrder`] decides which commands may share a batch.
 
 mod batch;
 mod block;
 pub mod clock;
 mod cursors;
 mod databases;
+mod deadline;
 mod eventual;
 pub(crate) mod failure;
 mod lua;
@@ -15,6 +16,7 @@ mod reader;
 pub mod session;
 mod sweep;
 mod users;
+mod watch;
 
 pub use databases::DATABASES;
 pub(crate) use databases::Databases;
@@ -38,7 +40,7 @@ use clock::now_ms;
 use cursors::Cursors;
 use databases::Database;
 use failure::Failure;
-use reader::{Reader, Reads};
+use reader::Reader;
 use ringkv::Client;
 use ringkv_core::share::Tenant;
 use ringkv_wire::access::TokenHash;
@@ -55,11 +57,22 @@ use tokio::time::Instant;
 const WRITE_BYTES_MAX: usize = 64 << 20;
 /// An upper bound on the bytes that a transaction on several keys needs per key, besides the key and its value.
 const KEY_FRAMING_BYTES: usize = 64;
+const NOT_ATOMIC: &str = "ERR the command exceeds 20,000 keys or 16.5 MiB, so it cannot be atomic; split it, or start \
+    the proxy with --multi-key per-key";
+
+/// The order in which the commands of one connection take effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum PipelineOrder {
+    /// All commands take effect in the order sent, as in Redis.
+    Strict,
+    /// Only the commands on one key do. This is faster, but another client may see a later write before an earlier one.
+    PerKey,
+}
 
 /// The guarantee of `MGET`, `MSET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` outside `MULTI`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum MultiKey {
-    /// Each command is atomic, if it fits into a transaction.
+    /// Each command is atomic. One that does not fit into a transaction is refused.
     Atomic,
     /// Each key is read or written by itself. This is cheaper, but a reader may see half of a write.
     PerKey,
@@ -70,8 +83,10 @@ pub enum MultiKey {
 pub struct Settings {
     /// A reply whose values exceed both this size and the largest value, 16 MiB, is replaced by an error.
     pub max_reply_bytes: usize,
-    /// Limit on the time for which a command is repeated after conflicts.
+    /// Limit on the time of a call, and on the time for which a pipeline that writes waits for its next reply.
     pub timeout: Duration,
+    /// The order of a connection's commands.
+    pub order: PipelineOrder,
     /// The guarantee of the commands on several keys.
     pub multi_key: MultiKey,
     /// Whether clients may run Lua scripts.
@@ -111,9 +126,14 @@ pub struct Coordination {
 impl MultiKey {
     /// Returns whether `op` has several keys, and they must be read or written together.
     fn covers(self, op: &Op) -> bool {
-        self == MultiKey::Atomic
-            && (2..=TRANSACTION_ITEMS_MAX).contains(&op.keys().count())
-            && transaction_bytes(op) <= COMMAND_BYTES_MAX
+        self == MultiKey::Atomic && op.keys().nth(1).is_some()
+    }
+
+    /// Returns whether `op` must be atomic, and is too large for that. Other kinds of commands check their own limits.
+    fn refuses(self, op: &Op) -> bool {
+        self.covers(op)
+            && (op.is_lookup() || matches!(op, Op::Set(_) | Op::Remove(_)))
+            && (op.keys().count() > TRANSACTION_ITEMS_MAX || transaction_bytes(op) > COMMAND_BYTES_MAX)
     }
 }
 
@@ -170,6 +190,15 @@ impl Job {
             _ => (&[], &[]),
         };
         ops.iter().flat_map(Op::keys).chain(watches.iter().map(|watch| &watch.key))
+    }
+
+    fn may_write(&self) -> bool {
+        match self {
+            Job::Op(op) => !op.is_read(),
+            Job::Exec(_) => true,
+            Job::Sweep(sweep) => matches!(**sweep, Sweep::Flush | Sweep::FlushAll),
+            Job::Watch(_) | Job::Select => false,
+        }
     }
 }
 
@@ -276,6 +305,9 @@ impl Caller<'_> {
 
     fn reply(self, queued: &Queued, result: Result<&[u8], &Failure>) {
         queued.stage.set(Stage::Answered);
+        if let Job::Watch(watches) = &queued.job {
+            watches.iter().for_each(|watch| watch.was_tried.set(true));
+        }
         match result {
             Ok(reply) => self.outbox.complete(queued.slot, Reply::Complete(reply)),
             Err(failure) => {
@@ -288,6 +320,10 @@ impl Caller<'_> {
     /// Returns whether a call that was made at `started` has had the time to fail by its timeout.
     fn is_late(self, started: Instant) -> bool {
         started.elapsed() >= self.cluster.settings.timeout / 8 * 7
+    }
+
+    fn is_strict(self) -> bool {
+        self.cluster.settings.order == PipelineOrder::Strict
     }
 
     /// Runs the first of `jobs`, which has no reply yet, together with those that fit into its batch.
@@ -313,15 +349,13 @@ impl Caller<'_> {
             }
             Job::Select => databases.open(self.database).await.map(|_| ok()),
             Job::Watch(watches) => {
-                let watch = async |database: &Database| self.watch(database, watches).await;
+                let watch = async |database: &Database| watch::record(self, database, watches).await;
                 Box::pin(databases.with(self.database, watch)).await.map(|()| ok())
             }
             Job::Sweep(sweep) => Box::pin(sweep::run(sweep, self)).await,
         };
-        if let Job::Watch(watches) = job {
-            watches.iter().for_each(|watch| watch.was_tried.set(true));
-        }
-        if result.as_ref().is_err_and(Failure::is_transient) && self.is_late(started) {
+        let is_new_failure = result.as_ref().is_err_and(Failure::is_transient) && !self.outage.is_total();
+        if is_new_failure && (self.is_strict() || self.is_late(started)) {
             self.outage.record_total();
         }
         let unanswered = jobs.iter().filter(|next| next.stage.get() != Stage::Answered);
@@ -344,7 +378,11 @@ impl Caller<'_> {
             // An eventual keyspace has no transactions.
             multi_key: if database.is_strong() { self.cluster.settings.multi_key } else { MultiKey::PerKey },
         };
-        let (batch, jobs) = batch::next(jobs, rules);
+        let (batch, jobs) = match self.cluster.settings.order {
+            PipelineOrder::Strict if database.is_strong() => batch::next_in_order(jobs, rules),
+            PipelineOrder::Strict => batch::next(&jobs[..1], rules),
+            PipelineOrder::PerKey => batch::next(jobs, rules),
+        };
         let started = Instant::now();
         let (reader, writes) = batch.run(self, database).await;
         if (reader.found_keyspace_dropped() || writes.found_keyspace_dropped())
@@ -354,10 +392,13 @@ impl Caller<'_> {
         {
             return;
         }
-        let (failed, has_succeeded) = self.answer(jobs, (reader, writes), rules.multi_key, started).await;
+        let (failed, has_succeeded) = self.answer(jobs, (reader, writes), started).await;
         // Nothing may yield since the last reply: the connection clears the record when it finds all commands answered.
-        match !failed.is_empty() && self.is_late(started) {
-            true if has_succeeded => self.outage.record_keys(database, failed.into_iter().flat_map(Job::keys)),
+        // In strict order, no command may take effect without an earlier one, or before one that may still be applied.
+        match !failed.is_empty() && (self.is_strict() || self.is_late(started)) {
+            true if has_succeeded && !self.is_strict() => {
+                self.outage.record_keys(database, failed.into_iter().flat_map(Job::keys))
+            }
             true => self.outage.record_total(),
             false => {}
         }
@@ -367,12 +408,11 @@ impl Caller<'_> {
     /// whether any has succeeded that needed the cluster.
     ///
     /// A job that needs further values has had no effect, and may stay for a later batch: if the outbox has no room for
-    /// a reply that is ahead of others, or if the batch has already taken its timeout.
+    /// a reply that is ahead of others, if the batch has already taken its timeout, or after a failure in strict order.
     async fn answer<'j>(
         self,
         jobs: &'j [Queued],
         (mut reader, mut writes): (Reader<'_>, WriteResults<'_>),
-        multi_key: MultiKey,
         started: Instant,
     ) -> (Vec<&'j Job>, bool) {
         let mut out = Vec::new();
@@ -389,10 +429,11 @@ impl Caller<'_> {
             let mut stays = |needs_call: bool| {
                 postpones |= is_ahead && !self.outbox.has_room_out_of_order();
                 postpones |= needs_call && at > 0 && self.is_late(started);
+                postpones |= needs_call && self.is_strict() && !failed.is_empty();
                 postpones
             };
             let result = match job {
-                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) if !multi_key.covers(op) => writes.write_reply(op, &mut out),
+                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) if writes.is_per_key(op) => writes.write_reply(op, &mut out),
                 Job::Op(op) if op.is_lookup() && stays(reader.needs_fetch()) => continue,
                 Job::Op(Op::Read(_, View::Value)) if reader.try_complete_get(*slot) => {
                     stage.set(Stage::Answered);
@@ -436,25 +477,6 @@ impl Caller<'_> {
             }
         }
     }
-
-    /// Records the versions of the `watches` that have none yet.
-    async fn watch(self, database: &Database, watches: &[Rc<Watch>]) -> Result<(), Failure> {
-        let is_new = |watch: &&Rc<Watch>| !watch.was_tried.get() && watch.seen.get().is_none();
-        let new: Vec<&Rc<Watch>> =
-            watches.iter().filter(is_new).filter(|watch| watch.database == self.database).collect();
-        let reads = Reads {
-            keys: new.iter().map(|watch| &watch.key).collect(),
-            uses: (0..new.len()).collect(),
-            ..Reads::default()
-        };
-        let mut reader = Reader::new(database, self.outbox, reads);
-        for watch in new {
-            reader.fill(0).await;
-            let found = reader.take().map_err(Clone::clone)?;
-            watch.seen.set(Some((database.id, found.map(|value| value.version))));
-        }
-        Ok(())
-    }
 }
 
 /// Commands that were read together from one client, in order.
@@ -476,6 +498,9 @@ impl Pipeline {
         let has_memory = outbox.pressure() < Pressure::Full;
         match session.dispatch(command.args(), self.cluster.scripts(), self.now_ms, has_memory) {
             Ok(Dispatch::Run(Job::Op(Op::Reply(reply)))) => outbox.push_reply(&reply),
+            Ok(Dispatch::Run(Job::Op(op))) if self.cluster.settings.multi_key.refuses(&op) => {
+                outbox.push_reply(&write::error_reply(NOT_ATOMIC));
+            }
             Ok(Dispatch::Run(job)) => {
                 if let Job::Exec(transaction) = &job {
                     outbox.add_request(transaction.bytes);
@@ -499,10 +524,12 @@ impl Pipeline {
         outbox.abort_on_close(spawn_local(self.run(outbox.clone(), outage)).abort_handle());
     }
 
-    /// Runs one batch at a time, so that a command sees the effect of earlier commands on the same key.
+    /// Runs one batch at a time, so that a command sees the effects of earlier batches.
     async fn run(self, outbox: Rc<Outbox>, outage: Rc<Outage>) {
         let mut jobs = &self.jobs[..];
         let Pipeline { cluster, version, .. } = &self;
+        // A client that gives up repeats its whole pipeline. That harms nothing unless a command changes a key.
+        let has_deadline = jobs.iter().any(|next| next.job.may_write() && !matches!(next.job, Job::Sweep(_)));
         while let Some((first, rest)) = jobs.split_first() {
             if first.stage.get() == Stage::Answered {
                 jobs = rest;
@@ -510,7 +537,11 @@ impl Pipeline {
             }
             let caller =
                 Caller { cluster, outbox: &outbox, outage: &outage, version: *version, database: first.database };
-            caller.run_next(jobs).await;
+            tokio::select! {
+                biased;
+                () = caller.run_next(jobs) => {}
+                () = deadline::expiry(caller), if has_deadline => deadline::give_up(caller, jobs),
+            }
         }
     }
 }

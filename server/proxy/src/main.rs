@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Parser, Subcommand};
-use kvproxy::cluster::{Cluster, Coordination, MultiKey, Settings, Users, clock};
+use kvproxy::cluster::{Cluster, Coordination, MultiKey, PipelineOrder, Settings, Users, clock};
 use kvproxy::limits::Limits;
 use kvproxy::listener::{self, Backend, Global};
 use kvproxy::metrics::Metrics;
@@ -27,6 +27,8 @@ use tokio::task::{LocalSet, spawn_local};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+/// The default of `--timeout-ms`. It is below the 5 s after which redis-py sends a command again.
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Redis protocol proxy for a ringkv cluster, or for independent Redis servers on a consistent-hash ring.
 #[derive(Debug, Parser)]
@@ -99,9 +101,13 @@ struct ServeArgs {
     /// In front of a secured cluster, give the rights of the proxy's own credential to clients that send no AUTH.
     #[arg(long, conflicts_with = "redis")]
     allow_anonymous: bool,
-    /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
+    /// Time after which a command gets an error, in milliseconds. Keep it 1 s below the timeout of clients that retry
+    /// [default: 4000].
     #[arg(long, value_name = "MS", conflicts_with = "redis")]
     timeout_ms: Option<u64>,
+    /// The order in which the commands of one connection take effect.
+    #[arg(long, value_enum, default_value_t = PipelineOrder::Strict, value_name = "ORDER", conflicts_with = "redis")]
+    pipeline_order: PipelineOrder,
     /// The guarantee of MGET, MSET, EXISTS, TOUCH, DEL and UNLINK outside MULTI.
     #[arg(long, value_enum, default_value_t = MultiKey::Atomic, value_name = "MODE", conflicts_with = "redis")]
     multi_key: MultiKey,
@@ -311,21 +317,19 @@ async fn start_cluster_workers(
     metrics: &Metrics,
     global: &Arc<Global>,
 ) -> anyhow::Result<Vec<Worker>> {
-    let timeout = args.timeout_ms.map(Duration::from_millis).or(endpoint.call_timeout);
+    let timeout = args.timeout_ms.map(Duration::from_millis).or(endpoint.call_timeout).unwrap_or(TIMEOUT);
     let metrics = metrics.clone();
     let coordination = Coordination::new();
     let allow_anonymous = args.allow_anonymous;
     let settings = Settings {
         max_reply_bytes: limits.output_bytes,
-        timeout: timeout.unwrap_or(Duration::from_secs(10)),
+        timeout,
+        order: args.pipeline_order,
         multi_key: args.multi_key,
         allows_scripts: !args.no_scripts,
     };
     let connect = async move || {
-        let mut builder = endpoint.builder(credential.clone()).keyspace(&keyspace);
-        if let Some(timeout) = timeout {
-            builder = builder.call_timeout(timeout);
-        }
+        let builder = endpoint.builder(credential.clone()).keyspace(&keyspace).call_timeout(timeout);
         let users = credential.map(|credential| Users::new(builder.clone(), credential, allow_anonymous));
         let client = builder.connect().await.map_err(|error| anyhow!(endpoint.explain(&error)))?;
         clock::follow(client.clone()).await;

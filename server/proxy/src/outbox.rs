@@ -363,6 +363,11 @@ impl Outbox {
         self.inner.borrow().slots.len()
     }
 
+    /// Returns whether released replies wait for the client to read.
+    pub fn has_unwritten_replies(&self) -> bool {
+        self.inner.borrow().unwritten_bytes > 0
+    }
+
     /// Returns the size of the buffered replies.
     pub fn reply_bytes(&self) -> usize {
         self.inner.borrow().reply_bytes()

@@ -2,7 +2,7 @@
 //!
 //! A command conflicts with an earlier one if both use the same key, and at least one writes it. It then waits for a
 //! later batch, and so do all later commands on its keys. Commands on one key therefore take effect in the order sent.
-//! Commands on different keys are not ordered.
+//! [`next`] does not order commands on different keys, and [`next_in_order`] does.
 //!
 //! Consecutive sets of one key do not conflict. They are coalesced into one write of the last value, because no command
 //! of this client could read the intermediate values. Consecutive updates of one key, such as `INCR` and `EXPIRE`, join
@@ -11,8 +11,10 @@
 //! An atomic `MSET` or `DEL` is a block too. Small `MSET`s share one, so that they do not compete for locks. An atomic
 //! `MGET` or `EXISTS` is a read that the reader validates.
 
+mod in_order;
 mod outage;
 
+pub use in_order::next_in_order;
 pub use outage::Outage;
 
 use super::block::{Block, Progress};
@@ -42,6 +44,7 @@ const JOINED_MAX: usize = 64;
 const BLOCK_VALUES_MAX: usize = WINDOW_BYTES / READ_VALUE_BYTES_MAX;
 /// The number of keys of waiting commands at which a batch ends. Each batch visits those keys again.
 const PASSED_KEYS_MAX: usize = 4096;
+const UNCOUNTED: &str = "UNKNOWN the command was applied, but too few replicas answered in time to count its keys";
 
 /// How a batch uses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -298,11 +301,11 @@ fn fail_after_timeout<T: Clone>(results: &mut Vec<Result<T, Error>>, unsent: usi
     true
 }
 
-/// Deletes `keys`, and returns for each key whether it existed.
-async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
+/// Deletes `keys`, and returns for each key whether it existed, if that is known.
+async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<Option<bool>, Error>> {
     let remove_one = async |key: &Bytes| {
         let commit = database.client.atomic().delete(key).await?;
-        Ok(commit.results.first() == Some(&StepResult::Changed(true)))
+        Ok(Some(commit.results.first() == Some(&StepResult::Changed(true))))
     };
     let mut removed = Vec::with_capacity(keys.len());
     for chunk in keys.chunks(KEYS_PER_CALL_MAX) {
@@ -323,7 +326,7 @@ async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error
 pub struct WriteResults<'a> {
     accesses: HashMap<&'a [u8], (Access, usize), RandomState>,
     written: Vec<Result<(), Error>>,
-    removed: Vec<Result<bool, Error>>,
+    removed: Vec<Result<Option<bool>, Error>>,
     blocks: Vec<(Block<'a>, Result<Progress, Failure>)>,
     /// The places of the jobs in blocks whose replies have not been written.
     places: std::vec::IntoIter<(usize, usize)>,
@@ -405,6 +408,12 @@ impl WriteResults<'_> {
         Ok(())
     }
 
+    /// Returns whether `op`, a set or a remove of this batch, has written each key by itself and not in a block.
+    pub fn is_per_key(&self, op: &Op) -> bool {
+        let access = op.keys().next().and_then(|key| self.accesses.get(&key[..]));
+        matches!(access, Some((Access::Set | Access::Remove, _)))
+    }
+
     /// Appends the reply to `op`, which must be a set or a remove of this batch.
     ///
     /// # Errors
@@ -423,8 +432,9 @@ impl WriteResults<'_> {
                 let results: Vec<_> = indexes.iter().filter_map(|at| self.removed.get(*at)).collect();
                 check_write_errors(results.len(), results.iter().filter_map(|result| result.as_ref().err()))?;
                 // Any remaining error belongs to a delete that was applied, and whose count is lost.
-                let count = results.iter().map(|result| result.as_ref().map(|existed| i64::from(*existed)));
-                write::integer(out, count.sum::<Result<_, _>>().map_err(error_text)?);
+                let count = results.iter().map(|result| result.as_ref().map(|existed| existed.map(i64::from)));
+                let count = count.sum::<Result<Option<i64>, _>>().map_err(error_text)?;
+                write::integer(out, count.ok_or(UNCOUNTED)?);
             }
             _ => {}
         }

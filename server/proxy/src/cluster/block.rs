@@ -15,7 +15,7 @@ use super::failure::Failure;
 use super::reader::{Charge, wait_for_room};
 use super::session::Watch;
 use super::{Caller, Cluster, lua, now_ms};
-use crate::commands::interpret::{Workspace, unchanged};
+use crate::commands::interpret::Workspace;
 use crate::commands::plan::{Existence, Plan, needs_values, plan};
 use crate::commands::{Op, REPLY_TOO_LARGE};
 use crate::limits::SMALL_BYTES;
@@ -80,9 +80,9 @@ impl Block<'_> {
     /// Returns the conditions for the watched keys, or `None` if a `WATCH` has failed or its keyspace is gone.
     fn watch_conditions(&self, caller: Caller<'_>, database: &Database) -> Option<Vec<Watched>> {
         let condition = |watch: &Rc<Watch>| {
-            let (keyspace, version) = watch.seen.get()?;
+            let (keyspace, check) = watch.seen.get()?.clone();
             let is_current = watch.database != caller.database || keyspace == database.id;
-            is_current.then(|| (keyspace, unchanged(&watch.key, version)))
+            is_current.then(|| (keyspace, Condition { key: watch.key.clone(), check }))
         };
         self.watches.iter().map(condition).collect()
     }
@@ -277,7 +277,9 @@ async fn commit(
     let _permit = cluster.admit_write(command.value_bytes()).await;
     // A plain command always needs the right to write, and a transaction only if it has a write.
     let only_reads = !command.may_write() && database.is_strong();
-    if !only_reads && watched.iter().all(|(keyspace, _)| *keyspace == database.id) {
+    let fits_command =
+        |(keyspace, it): &Watched| *keyspace == database.id && !matches!(it.check, Check::AbsentSince(_));
+    if !only_reads && watched.iter().all(fits_command) {
         command.conditions.splice(..0, watched.iter().map(|(_, condition)| condition.clone()));
         return Ok(database.client.command(command).await?.results);
     }

@@ -53,15 +53,15 @@ pub fn check(job: &Job, name: &str, resolve: Resolve) -> Result<(), Failure> {
 /// Reads `keys`, and returns one result for each. Once the values exceed `max_bytes`, the remaining keys get
 /// [`Detail::ResultLimit`].
 pub async fn get_many(lww: &Lww, keys: &[&Bytes], max_bytes: usize) -> Vec<Result<Option<Value>, Error>> {
-    let mut replies = stream::iter(keys).map(|key| lww.get(Bytes::clone(key))).buffered(GETS_MAX);
+    let mut replies = stream::iter(keys).map(|key| lww.get_with_ttl(Bytes::clone(key))).buffered(GETS_MAX);
     let mut results = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     let mut rest = Error::from(Detail::ResultLimit);
     while bytes <= max_bytes
         && let Some(reply) = replies.next().await
     {
-        bytes += reply.as_ref().map_or(0, |value| value.as_ref().map_or(0, Bytes::len));
-        results.push(reply.map(|value| value.map(|value| Value { value, version: 0, ttl: None })));
+        bytes += reply.as_ref().map_or(0, |value| value.as_ref().map_or(0, |(value, _)| value.len()));
+        results.push(reply.map(|value| value.map(|(value, ttl)| Value { value, version: 0, ttl })));
         // If the cluster does not answer, each further group of keys would take another timeout.
         let group = results.last_chunk::<GETS_MAX>();
         if let Some([Err(error), ..]) = group.filter(|group| group.iter().all(Result::is_err)) {
@@ -78,16 +78,16 @@ pub async fn put_many(lww: &Lww, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<(), E
     join_all(pairs.into_iter().map(async |(key, value)| lww.put(key, value).await.map(drop))).await
 }
 
-/// Deletes `keys`, and returns for each key whether it may have existed: `false` only if a read has found it absent.
+/// Deletes `keys`, and returns for each key whether a read has found it, or `None` if that read has failed.
 ///
 /// The proxy deletes an absent key too, because the replicas that it has read may lack the newest write.
-pub async fn remove_many(lww: &Lww, keys: &[Bytes]) -> Vec<Result<bool, Error>> {
+pub async fn remove_many(lww: &Lww, keys: &[Bytes]) -> Vec<Result<Option<bool>, Error>> {
     let mut existed = Vec::with_capacity(keys.len());
     let exists = async |key: &Bytes| lww.get(key).timeout(OPTIONAL_CALL_TIMEOUT).await.map(|value| value.is_some());
     let mut reads = std::pin::pin!(stream::iter(keys).map(exists).buffered(GETS_MAX));
     while let Some(Ok(exists)) = reads.next().await {
-        existed.push(exists);
+        existed.push(Some(exists));
     }
-    existed.resize(keys.len(), true);
+    existed.resize(keys.len(), None);
     join_all(keys.iter().zip(existed).map(async |(key, existed)| lww.delete(key.clone()).await.map(|_| existed))).await
 }

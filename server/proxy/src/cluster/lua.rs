@@ -28,7 +28,7 @@ use vm::Vm;
 
 /// Maximum length of a script that is compiled on the worker's thread.
 const SHORT_SOURCE_BYTES_MAX: usize = 16 << 10;
-const BUSY: &str = "NOTAPPLIED long scripts of other clients have used all threads until the timeout; retry later";
+const BUSY: &str = "NOTAPPLIED the script did not end within --timeout-ms, or waited for other long ones; retry later";
 
 /// The interpreter for the short runs of one token on one worker.
 #[derive(Default)]
@@ -63,13 +63,16 @@ pub async fn run_short(cluster: &Cluster, call: &Call, workspace: &mut Workspace
 /// Runs `call` on another thread, and returns its encoded reply.
 ///
 /// # Errors
-/// If no thread becomes free within the timeout, or the token is revoked.
+/// If the script does not end within the timeout, or the token is revoked.
 pub async fn run_long(cluster: &Cluster, call: &Arc<Call>, workspace: &mut Workspace) -> Result<Vec<u8>, Failure> {
     let coordination = &cluster.coordination;
-    let mut outcome = run_on_thread(cluster, call, workspace, &coordination.medium_runs, Limits::MEDIUM).await?;
-    if matches!(outcome, Err(Stop::Limit(_))) {
-        outcome = run_on_thread(cluster, call, workspace, &coordination.long_runs, Limits::LONG).await?;
-    }
+    let run = async {
+        match run_on_thread(cluster, call, workspace, &coordination.medium_runs, Limits::MEDIUM).await? {
+            Err(Stop::Limit(_)) => run_on_thread(cluster, call, workspace, &coordination.long_runs, Limits::LONG).await,
+            outcome => Ok(outcome),
+        }
+    };
+    let outcome = tokio::time::timeout(cluster.settings.timeout, run).await.map_err(|_| BUSY)??;
     Ok(finish(cluster, call, outcome, workspace))
 }
 
@@ -81,10 +84,8 @@ async fn run_on_thread(
     threads: &Arc<Threads>,
     limits: Limits,
 ) -> Result<vm::Outcome, Failure> {
-    let started = Instant::now();
-    while let Some(time_left) = cluster.settings.timeout.checked_sub(started.elapsed()) {
-        let permit = tokio::time::timeout(time_left, threads.acquire(cluster.tenant)).await;
-        let permit = permit.ok().flatten().ok_or(BUSY)?;
+    loop {
+        let permit = threads.acquire(cluster.tenant).await.ok_or(BUSY)?;
         // A connection outlasts the token of its earlier commands if it has logged out behind them.
         if cluster.revocation.has_happened() {
             return Err(REVOKED.into());
@@ -105,7 +106,6 @@ async fn run_on_thread(
             () = preempted => drop(waiting),
         }
     }
-    Err(BUSY.into())
 }
 
 fn finish(cluster: &Cluster, call: &Call, outcome: vm::Outcome, workspace: &mut Workspace) -> Vec<u8> {

@@ -33,6 +33,8 @@ pub struct Reads<'a> {
     pub uses: Vec<usize>,
     /// The part of `uses` of each atomic command that has no reply yet, in order.
     pub atomic: VecDeque<Range<usize>>,
+    /// The end in `uses` of each command, if no command may return an older state than an earlier one.
+    pub ends: Vec<usize>,
 }
 
 /// Counts values that the backend holds against a client's memory, until it is dropped.
@@ -109,7 +111,7 @@ impl<'a> Reader<'a> {
     /// Returns whether there is a next value, and it is not at hand.
     pub fn needs_fetch(&self) -> bool {
         let is_missing = |at: &usize| self.credit_bytes == 0 || self.results.get(*at).is_some_and(Option::is_none);
-        self.reads.uses.get(self.next).is_some_and(is_missing)
+        self.reads.uses.get(self.next).is_some_and(|at| is_missing(at) || self.next >= self.validation.usable_end)
     }
 
     /// Fetches the next window of values, unless the next value is at hand or there is none.
@@ -141,7 +143,7 @@ impl<'a> Reader<'a> {
 
     fn drop_window(&mut self) {
         self.window.drain(..).for_each(|at| self.results[at] = None);
-        self.validation.confirmed_end = 0;
+        self.validation.confirmed = 0..0;
     }
 
     /// Drops the values at hand, waits until there is memory for the next window, and makes one call.
@@ -149,7 +151,7 @@ impl<'a> Reader<'a> {
         self.drop_window();
         self.charge.set(reply_bytes);
         let sizes = self.outbox.value_sizes.get();
-        let uses_max = sizes.window_values().min(KEYS_PER_CALL_MAX).min(self.contended_uses().unwrap_or(usize::MAX));
+        let uses_max = sizes.window_values().min(KEYS_PER_CALL_MAX).min(self.contended_uses());
         self.window.extend(self.reads.uses.iter().skip(self.next).take(uses_max));
         let uses = self.window.len();
         self.window.sort_unstable();
@@ -175,6 +177,7 @@ impl<'a> Reader<'a> {
         self.credit_bytes = if self.outbox.pressure() == Pressure::Low { bytes + WINDOW_BYTES } else { bytes.max(1) };
         self.charge.set(reply_bytes + bytes);
         self.fetched_ms = now_ms();
+        self.confirm_order(uses).await;
     }
 
     async fn get_window(&mut self) -> Vec<Result<Option<Value>, Error>> {

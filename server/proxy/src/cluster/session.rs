@@ -10,8 +10,9 @@ use crate::commands::{Op, Request, unsupported};
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::ring::wrong_arguments;
 use bytes::Bytes;
+use ringkv_wire::command::Check;
 use ringkv_wire::ids::KeyspaceId;
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 /// Maximum number of keys that a connection watches. Each becomes a condition of one ringkv command.
@@ -26,8 +27,8 @@ pub struct Watch {
     pub database: u8,
     /// The key.
     pub key: Bytes,
-    /// Set once `WATCH` has read the key: its keyspace, and its version unless it was absent.
-    pub seen: Cell<Option<(KeyspaceId, Option<u64>)>>,
+    /// Set once `WATCH` has read the key: its keyspace, and the check that it has not changed.
+    pub seen: OnceCell<(KeyspaceId, Check)>,
     /// Whether its `WATCH` has run. A later `WATCH` must not record a version where that one has failed.
     pub was_tried: Cell<bool>,
 }
@@ -203,7 +204,7 @@ impl Session {
             let watch = Watch {
                 database: self.database,
                 key: Bytes::copy_from_slice(key),
-                seen: Cell::new(None),
+                seen: OnceCell::new(),
                 was_tried: Cell::new(false),
             };
             self.transaction.watches.push(Rc::new(watch));

@@ -4,7 +4,7 @@
 
 use super::Caller;
 use super::batch::KEYS_PER_CALL_MAX;
-use super::cursors::CURSOR_LIMIT;
+use super::cursors::{RESTARTS_MAX, cursor_at};
 use super::databases::Database;
 use super::failure::Failure;
 use super::reader::{Charge, wait_for_room};
@@ -14,6 +14,7 @@ use crate::commands::glob::Pattern;
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::lock;
 use crate::resp::write;
+use bytes::Bytes;
 use futures_util::future::join_all;
 use ringkv::{Client, Error, KeyRange, Outcome};
 
@@ -23,45 +24,27 @@ const SCAN_COUNT_MAX: usize = 100_000;
 /// are not charged to the budget.
 pub const CONCURRENT_MAX: usize = 16;
 const BUSY: &str = "NOTAPPLIED too many other clients are scanning; retry later";
-const UNKNOWN_CURSOR: &str =
-    "ERR invalid cursor: it has expired, or belongs to another proxy or database; start again with cursor 0";
+const LOST_CURSOR: &str = "ERR invalid cursor: its key was deleted 8 times while the scan moved between proxies; \
+    start again with cursor 0 on one connection";
 
 /// Runs `sweep` and returns its encoded reply.
 ///
 /// # Errors
-/// If a call fails, a cursor is unknown, or the reply to `KEYS` is too large.
+/// If a call fails, a cursor is lost, or the reply to `KEYS` is too large.
 pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> {
     let databases = &caller.cluster.databases;
     let mut out = Vec::new();
     wait_for_room(caller.outbox, true).await;
     let permits = &caller.cluster.coordination.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
-    let tenant = caller.outbox.tenant();
-    let permit = permits.acquire(tenant, 1);
+    let permit = permits.acquire(caller.outbox.tenant(), 1);
     let _permit = tokio::time::timeout(caller.cluster.settings.timeout, permit).await.map_err(|_| BUSY)?;
     match sweep {
         Sweep::Scan { cursor, pattern, count, wants_other_type } => {
-            let mut range = KeyRange::prefix(pattern.prefix());
-            if *cursor != 0 {
-                let start =
-                    lock(&caller.cluster.coordination.cursors).get(*cursor, caller.database).ok_or(UNKNOWN_CURSOR)?;
-                range.start = range.start.max(start);
-            }
-            let mut keys = KeyList::default();
-            let limit = Some(SCAN_COUNT_MAX.min(*count));
-            if !wants_other_type && !range.is_inverted() {
-                keys = databases
-                    .with(caller.database, async |db| list(caller, &db.client, &range, pattern, limit).await)
-                    .await?;
-            }
-            let mut cursors = lock(&caller.cluster.coordination.cursors);
-            cursors.mark_used(*cursor);
-            let mut candidates = std::iter::repeat_with(|| rand::random_range(1..CURSOR_LIMIT));
-            let next = keys
-                .next
-                .as_ref()
-                .and_then(|key| candidates.find(|new| cursors.insert(tenant, *new, caller.database, key)));
+            let scan = async |db: &Database| scan(caller, db, *cursor, pattern, *count).await;
+            let (next, keys) =
+                if *wants_other_type { Default::default() } else { databases.with(caller.database, scan).await? };
             write::array(&mut out, 2);
-            write::bulk(&mut out, next.unwrap_or(0).to_string().as_bytes());
+            write::bulk(&mut out, next.to_string().as_bytes());
             keys.write(&mut out);
         }
         Sweep::Keys(pattern) => {
@@ -84,6 +67,44 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> 
         }
     }
     Ok(out)
+}
+
+/// Runs one call of `SCAN`, and returns the next cursor with the keys.
+async fn scan(
+    caller: Caller<'_>,
+    database: &Database,
+    cursor: u64,
+    pattern: &Pattern,
+    count: usize,
+) -> Result<(u64, KeyList), Failure> {
+    let cursors = &caller.cluster.coordination.cursors;
+    let mut range = KeyRange::prefix(pattern.prefix());
+    let mut restarts = cursor & RESTARTS_MAX;
+    if cursor != 0 {
+        let cached = lock(cursors).get(database.id, cursor - restarts);
+        match if cached.is_some() { cached } else { find_key(database, cursor - restarts, &range).await? } {
+            Some(start) => range.start = range.start.max(start),
+            // As in Redis, a scan may return a key again, but must not miss one.
+            None if restarts < RESTARTS_MAX => restarts += 1,
+            None => return Err(LOST_CURSOR.into()),
+        }
+    }
+    if range.is_inverted() {
+        return Ok(Default::default());
+    }
+    let keys = list(caller, &database.client, &range, pattern, Some(SCAN_COUNT_MAX.min(count))).await?;
+    Ok((keys.next.as_ref().map_or(0, |key| lock(cursors).insert(database.id, key) + restarts), keys))
+}
+
+/// Searches `range` for the key at which `cursor` continues.
+async fn find_key(database: &Database, cursor: u64, range: &KeyRange) -> Result<Option<Bytes>, Error> {
+    let mut scan = database.client.scan(range.clone()).keys_only().unordered();
+    while let Some(page) = scan.next_page().await? {
+        if let Some(row) = page.rows.iter().find(|row| cursor_at(database.id, &row.key) == cursor) {
+            return Ok(Some(row.key.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// The keys of a reply.

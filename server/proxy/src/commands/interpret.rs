@@ -36,7 +36,7 @@ pub struct Workspace {
 }
 
 /// Returns the condition that `key` still has `version`, where `None` stands for an absent key.
-pub fn unchanged(key: &Bytes, version: Option<u64>) -> Condition {
+fn unchanged(key: &Bytes, version: Option<u64>) -> Condition {
     Condition { key: key.clone(), check: version.map_or(Check::Absent, Check::Version) }
 }
 
@@ -124,11 +124,19 @@ impl Workspace {
     /// Returns the writes, with the conditions that no key has changed since it was read.
     pub fn into_command(self) -> Command {
         let conditions = self.entries.iter().map(|(key, entry)| unchanged(key, entry.version)).collect();
-        let steps = self.entries.into_iter().filter_map(|(key, entry)| match (entry.written?, entry.value) {
-            (ttl, Some(value)) => Some(Step { key, action: Action::Put(value), ttl }),
-            (_, None) => Some(Step { key, action: Action::Delete, ttl: TtlChange::Keep }),
-        });
-        Command { conditions, steps: steps.collect() }
+        let mut steps = Vec::new();
+        for (key, entry) in self.entries {
+            let Some(ttl) = entry.written else { continue };
+            // A delete of an absent key is no write, so `WATCH` would miss a key that came and went.
+            if entry.version.is_none() && !entry.exists() {
+                steps.push(Step { key: key.clone(), action: Action::Put(Bytes::new()), ttl: TtlChange::Clear });
+            }
+            steps.push(match entry.value {
+                Some(value) => Step { key, action: Action::Put(value), ttl },
+                None => Step { key, action: Action::Delete, ttl: TtlChange::Keep },
+            });
+        }
+        Command { conditions, steps }
     }
 
     fn entry(&mut self, key: &Bytes) -> &mut Entry {

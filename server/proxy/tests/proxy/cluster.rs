@@ -9,6 +9,8 @@ mod differential;
 mod eventual;
 mod killed;
 mod multi_key;
+mod order;
 mod pipelines;
 mod scripts;
 mod threads;
+mod watch;

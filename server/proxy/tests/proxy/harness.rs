@@ -51,7 +51,9 @@ impl Proxy {
     /// Starts a proxy for the cluster of `seeds`, and waits until every shard accepts writes.
     pub fn for_cluster(seeds: &[String], extra_args: &[&str]) -> Proxy {
         let threads: &[&str] = if extra_args.contains(&"--threads") { &[] } else { &["--threads", "2"] };
-        let proxy = Proxy::start(&[&["--seeds", &seeds.join(",")], threads, extra_args].concat());
+        // A debug build on a busy machine can need more than the default for a value of 16 MiB.
+        let timeout: &[&str] = if extra_args.contains(&"--timeout-ms") { &[] } else { &["--timeout-ms", "15000"] };
+        let proxy = Proxy::start(&[&["--seeds", &seeds.join(",")], threads, timeout, extra_args].concat());
         let mut client = proxy.connect();
         let pairs: String = (0..200).map(|key| format!(" warm:{key} x")).collect();
         wait_until("every shard has a leader", || client.request(&format!("MSET{pairs}")) == "+OK");

@@ -1,8 +1,8 @@
 //! Gives a pipeline one deadline, although each of its calls has its own timeout.
 //!
 //! After a batch has timed out, the client's remaining commands on the shards of its failed keys get an error without a
-//! call. So do all others if no command of the batch has succeeded. A deadline by the clock would also fail a long
-//! pipeline on a healthy cluster, and the keys of the shards that are up.
+//! call. So do all others in strict order, or if no command of the batch has succeeded.
+//! A deadline by the clock would also fail a long pipeline on a healthy cluster, and the shards that are up.
 
 use crate::cluster::databases::Database;
 use crate::cluster::failure::Failure;
@@ -31,7 +31,7 @@ struct State {
 impl Outage {
     /// The error of a command that the outage covers.
     pub const FAILURE: Failure = Failure::Text(Cow::Borrowed(
-        "NOTAPPLIED the command was not sent, because an earlier one of the pipeline has timed out; retry later",
+        "NOTAPPLIED the command was not sent, because an earlier one of the pipeline has failed; retry later",
     ));
 
     /// Records that the cluster has answered nothing.

@@ -155,9 +155,10 @@ fn removed_keys_are_counted_once() {
     assert_eq!(first(&jobs, MultiKey::PerKey).0.removes, [b("a"), b("b"), b("c")]);
     let done =
         |removed| WriteResults { accesses: first(&jobs, MultiKey::PerKey).0.accesses, removed, ..Default::default() };
-    assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
+    assert_eq!(reply_text(&done(vec![Ok(Some(true)), Ok(Some(false)), Ok(Some(true))]), &op), ":2\r\n");
     assert!(
-        reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")
+        reply_text(&done(vec![Ok(Some(true)), closed(Outcome::NotApplied), Ok(None)]), &op)
+            .starts_with("-UNKNOWN 2 of 3")
     );
 }
 
@@ -166,14 +167,11 @@ fn commands_on_several_keys_are_atomic_within_the_limits() {
     let mset = |keys: usize, bytes| Op::Set(vec![(b("k"), Bytes::from(vec![0; bytes])); keys]);
     let del = |keys| Op::Remove(vec![b("k"); keys]);
     let largest = (ringkv_wire::limits::COMMAND_BYTES_MAX / 2) - 65;
-    for (op, blocks) in [
-        (mset(1, 1), 0),
-        (mset(2, largest), 1),
-        (mset(2, largest + 1), 0),
-        (del(1), 0),
-        (del(20_000), 1),
-        (del(20_001), 0),
-    ] {
+    for op in [mset(2, largest + 1), del(20_001)] {
+        assert!(MultiKey::Atomic.refuses(&op) && !MultiKey::PerKey.refuses(&op));
+    }
+    for (op, blocks) in [(mset(1, 1), 0), (mset(2, largest), 1), (del(1), 0), (del(20_000), 1)] {
+        assert!(!MultiKey::Atomic.refuses(&op));
         let jobs = jobs(std::slice::from_ref(&op));
         assert_eq!(first(&jobs, MultiKey::Atomic).0.blocks.len(), blocks);
         assert!(first(&jobs, MultiKey::PerKey).0.blocks.is_empty());
@@ -194,4 +192,26 @@ fn only_small_atomic_msets_of_the_same_keys_share_a_block() {
     assert_eq!(batch_sizes(&[small.clone(), get("c"), small.clone(), mset("c", "2"), large, small]), [3, 1, 1, 1]);
     let jobs = jobs(&[mset("b", "1"), Op::Set(vec![(b("c"), b("1")), (b("d"), b("1"))])]);
     assert_eq!(first(&jobs, MultiKey::Atomic).0.blocks.len(), 2);
+}
+
+#[test]
+fn ordered_batch_has_only_consecutive_reads_or_one_block() {
+    let sizes = |ops: &[Op]| {
+        let jobs = jobs(ops);
+        let rules = Rules { is_memory_short: false, window_values: 4, may_pass: true, multi_key: MultiKey::Atomic };
+        let mut rest = &jobs[..];
+        let take = || {
+            let count = if rest.is_empty() { 0 } else { next_in_order(rest, rules).1.len() };
+            rest = &rest[count..];
+            count
+        };
+        Vec::from_iter(std::iter::repeat_with(take).take_while(|count| *count > 0))
+    };
+    let add = |key: &str| Op::Update(b(key), Box::new(Update::Increment(1)));
+    let add_float = |key: &str| Op::Update(b(key), Box::new(Update::IncrementFloat(b("1"))));
+    assert_eq!(sizes(&[get("a"), get("b"), set("c", "1"), add("d"), set("c", "2"), get("e"), add("f")]), [2, 3, 1, 1]);
+    assert_eq!(sizes(&[add("a"), add_float("a"), add_float("b"), set("c", "1")]), [2, 1, 1]);
+    assert_eq!(sizes(&vec![add("a"); 100]), [JOINED_MAX, 100 - JOINED_MAX]);
+    assert_eq!(sizes(&vec![set("a", "1"); 1030]), [1024, 6]);
+    assert_eq!(sizes(&[set("a", &"x".repeat(256 << 10)), set("b", "1")]), [1, 1]);
 }

@@ -19,11 +19,11 @@ local function pick(from, names, to)
 end
 
 -- A script sees each library through an empty table, so that it leaves nothing for the next script.
-local views, is_view = {}, {}
+local views, libraries = {}, {}
 local function refuse_write() error(READ_ONLY, 2) end
 local function read_only(library)
     local view = setmetatable({}, { __index = library, __newindex = refuse_write, __metatable = false })
-    views[#views + 1], is_view[view] = view, true
+    views[#views + 1], libraries[view] = view, library
     return view
 end
 
@@ -75,14 +75,20 @@ function tables.sort(list, order)
     return sort(list, order == nil and is_less or function(a, b) return order(a, b) end)
 end
 
--- The generator of Park and Miller. That of the C library is shared by all scripts.
-local seed
+-- Redis' generator, `lrand48`, with its state in two halves of 24 bits. That of the C library is shared by all scripts.
+local HALF = 2 ^ 24
+local seed_high, seed_low
 local maths = pick(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min
     mod modf pi pow rad sin sinh sqrt tan tanh]], {})
-function maths.randomseed(number) seed = floor(number) % 2147483646 + 1 end
+function maths.randomseed(number)
+    number = maths.modf(number)
+    seed_high, seed_low = floor(number / 256) % HALF, number % 256 * 65536 + 0x330E
+end
 function maths.random(low, high)
-    seed = seed * 48271 % 2147483647
-    local fraction = (seed - 1) / 2147483646
+    local product = seed_low * 0xECE66D + 11
+    seed_high = (seed_high * 0xECE66D + seed_low * 0x5DE + floor(product / HALF)) % HALF
+    seed_low = product % HALF
+    local fraction = (seed_high * 128 + floor(seed_low / 2 ^ 17)) % 2147483647 / 2147483647
     if low == nil then return fraction end
     if high == nil then low, high = 1, low end
     low, high = floor(low), floor(high)
@@ -108,7 +114,7 @@ function redis.error_reply(text)
     return { err = find(text, " ", 1, true) and text or "ERR " .. text }
 end
 
-local globals = pick(_G, [[_VERSION assert error gcinfo getmetatable ipairs next pairs rawequal rawget select
+local globals = pick(_G, [[_VERSION assert error gcinfo getmetatable ipairs rawequal select
     setmetatable tonumber tostring type]], {})
 globals.string, globals.table, globals.math = read_only(strings), read_only(tables), read_only(maths)
 globals.redis, globals.cjson, globals.bit = read_only(redis), read_only(host.cjson), read_only(host.bit)
@@ -119,8 +125,14 @@ string_metatable.__index, string_metatable.__metatable = strings, read_only({ __
 function globals.collectgarbage(option)
     return option == "count" and collectgarbage("count") or 0
 end
+function globals.rawget(target, key) return rawget(libraries[target] or target, key) end
+function globals.next(target, key) return next(libraries[target] or target, key) end
+function globals.pairs(target)
+    if libraries[target] then return globals.next, target, nil end
+    return pairs(target)
+end
 function globals.rawset(target, key, value)
-    if is_view[target] then error(READ_ONLY, 0) end
+    if libraries[target] then error(READ_ONLY, 0) end
     return rawset(target, key, value)
 end
 function globals.unpack(list, first, last)
@@ -155,7 +167,8 @@ end })
 
 -- Returns whether the script has succeeded, its result or its error, and whether the next script may use this state.
 local function run(script, keys, args, first_seed)
-    globals.KEYS, globals.ARGV, seed = keys, args, first_seed
+    globals.KEYS, globals.ARGV = keys, args
+    maths.randomseed(first_seed)
     local is_ok, result = xpcall(script, host.locate)
     globals.KEYS, globals.ARGV = nil, nil
     if not is_ok then result = caught(result) end

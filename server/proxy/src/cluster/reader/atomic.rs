@@ -1,4 +1,4 @@
-//! Makes `MGET` and `EXISTS` atomic by optimistic concurrency control.
+//! Makes `MGET` and `EXISTS` atomic, and keeps concurrent reads in order, by optimistic concurrency control.
 //!
 //! The reader writes the reply as usual, and then has the shards confirm that no key has changed since it was read.
 //! That needs no lock and no log entry. One validation also covers the later commands whose values are at hand.
@@ -11,8 +11,8 @@ use crate::cluster::databases::Database;
 use crate::cluster::failure::error_text;
 use crate::commands::Op;
 use crate::commands::plan::{Existence, Plan, plan};
-use ringkv::Outcome;
 use ringkv::internal::{Detail, ErrorExt, commit_commands, validate_reads};
+use ringkv::{Error, Outcome};
 use ringkv_session::transaction::{Read, Run};
 use ringkv_session::{MultiGetResults, ReadLevel, ReadSource};
 use ringkv_wire::command::Command;
@@ -27,20 +27,30 @@ pub(super) struct Observed {
     value_bytes: usize,
 }
 
-/// The part of a reader's state that only atomic commands need.
+/// The part of a reader's state that only atomic or ordered commands need.
 pub(super) struct Validation {
-    /// The source of each key's last read, indexed like [`Reads::keys`]. It is empty without atomic commands.
+    /// The source of each key's last read, indexed like [`Reads::keys`]. It is empty without such commands.
     sources: Vec<Option<ReadSource>>,
-    /// The atomic commands that end at or before this index in [`Reads::uses`] are confirmed for the values at hand.
-    pub confirmed_end: usize,
+    /// The atomic commands within this part of [`Reads::uses`] are confirmed for the values at hand.
+    pub confirmed: Range<usize>,
+    /// The index in [`Reads::uses`] from which on the values at hand may be too old.
+    pub usable_end: usize,
+    /// The number of values that several ordered commands may fetch together. It halves after a conflict.
+    ordered_uses_max: usize,
     /// Whether a validation has failed. Each atomic command then goes alone, because more keys mean more conflicts.
     is_contended: bool,
 }
 
 impl Validation {
     pub fn new(reads: &Reads<'_>) -> Validation {
-        let keys = if reads.atomic.is_empty() { 0 } else { reads.keys.len() };
-        Validation { sources: vec![None; keys], confirmed_end: 0, is_contended: false }
+        let keys = if reads.atomic.is_empty() && reads.ends.is_empty() { 0 } else { reads.keys.len() };
+        Validation {
+            sources: vec![None; keys],
+            confirmed: 0..0,
+            usable_end: usize::MAX,
+            ordered_uses_max: usize::MAX,
+            is_contended: false,
+        }
     }
 
     /// Records that the keys with the indexes `window` were read as `found`.
@@ -62,11 +72,40 @@ impl Reader<'_> {
         Some(Observed { at, read, value_bytes: found.map_or(0, |value| value.len()) })
     }
 
-    /// Returns the number of values that the current command still needs, if it must fetch no others with them.
-    pub(super) fn contended_uses(&self) -> Option<usize> {
-        let uses =
-            self.reads.atomic.front().filter(|uses| self.validation.is_contended && uses.contains(&self.next))?;
-        Some(uses.end - self.next)
+    /// Returns the applied index of the shard at which the next value was read, if that is at hand.
+    pub fn next_index(&self) -> Option<u64> {
+        Some(self.observed_at(self.next)?.read.source.index)
+    }
+
+    /// Returns the end in [`Reads::uses`] of the current command, or `usize::MAX` if the commands are not ordered.
+    fn command_end(&self) -> usize {
+        let ends = &self.reads.ends;
+        ends.get(ends.partition_point(|end| *end <= self.next)).copied().unwrap_or(usize::MAX)
+    }
+
+    /// Returns the number of values that the next fetch may have in view of the earlier conflicts.
+    pub(super) fn contended_uses(&self) -> usize {
+        match self.reads.atomic.front() {
+            Some(uses) if self.validation.is_contended && uses.contains(&self.next) => uses.end - self.next,
+            _ => self.validation.ordered_uses_max.max(self.command_end() - self.next),
+        }
+    }
+
+    /// Lets the later commands use the next `uses` values, which were just fetched, only if all held at one instant.
+    /// The current command can use its values in any case, so the reader makes progress.
+    pub(super) async fn confirm_order(&mut self, uses: usize) {
+        let window = self.next..self.next + uses;
+        self.validation.usable_end = self.command_end();
+        if window.end > self.validation.usable_end {
+            let observed = Vec::from_iter(window.clone().filter_map(|position| self.observed_at(position)));
+            if self.held_together(&observed, 0).await != Ok(true) {
+                self.validation.ordered_uses_max = uses / 2;
+                return;
+            }
+            self.validation.usable_end = usize::MAX;
+            self.validation.confirmed = window;
+        }
+        self.validation.ordered_uses_max = self.validation.ordered_uses_max.max(2 * uses);
     }
 
     /// Like [`Reader::write_reply`], for the atomic command that has these `uses`.
@@ -84,7 +123,9 @@ impl Reader<'_> {
             self.write_values(op, caller, Some(&mut observed), out).await?;
             let fits_transaction =
                 uses.len() <= VALUE_READS_MAX && observed.iter().all(|read| read.value_bytes <= READ_VALUE_BYTES_MAX);
-            if uses.end <= self.validation.confirmed_end || self.validate(observed, uses.end, conflicts).await? {
+            let confirmed = &self.validation.confirmed;
+            let is_confirmed = confirmed.start <= uses.start && uses.end <= confirmed.end;
+            if is_confirmed || self.validate(observed, uses.end, conflicts).await? {
                 return Ok(());
             }
             // Later commands must not return older values than this one will.
@@ -118,12 +159,16 @@ impl Reader<'_> {
             observed.extend(reads);
             end = later.end;
         }
+        let holds = self.held_together(&observed, conflicts).await.map_err(|error| error_text(&error))?;
+        self.validation.confirmed = 0..if holds { end } else { 0 };
+        Ok(holds)
+    }
+
+    async fn held_together(&self, observed: &[Observed], conflicts: u32) -> Result<bool, Error> {
         let mut run = Run::new(ReadLevel::Linearizable);
         let Database { client, id, .. } = self.database;
-        let holds = observed.iter().all(|it| run.observe(*id, self.reads.keys[it.at].clone(), it.read))
-            && validate_reads(client, &run, conflicts).await.map_err(|error| error_text(&error))?;
-        self.validation.confirmed_end = if holds { end } else { 0 };
-        Ok(holds)
+        Ok(observed.iter().all(|it| run.observe(*id, self.reads.keys[it.at].clone(), it.read))
+            && validate_reads(client, &run, conflicts).await?)
     }
 
     /// Returns the reply to `op` from a transaction of gets, which waits for writers and so meets no conflict. Returns

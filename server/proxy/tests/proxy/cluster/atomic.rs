@@ -12,7 +12,6 @@ fn transactions_cursors_and_databases_keep_their_promises() {
     check_refusals(&mut proxy.connect());
     check_large_transactions(&mut proxy.connect());
     check_concurrent_updates([&proxy, &cluster.proxy(&["--keyspace", "atomic"])]);
-    check_cursors(&proxy);
     let mut client = proxy.connect();
     client.assert_reply("SELECT 2\r\nSET brief 1 PX 1\r\nSET a 1", "+OK\r\n+OK\r\n+OK\r\n");
     wait_until("the key expires", || client.request("EXISTS brief") == ":0");
@@ -80,20 +79,32 @@ fn check_concurrent_updates(proxies: [&Proxy; 2]) {
     assert_eq!(totals, [32, 16, 32]);
 }
 
-/// Each call of `SCAN` uses another connection, as it may in a client's pool.
-fn check_cursors(proxy: &Proxy) {
+/// Each call of `SCAN` goes to the other proxy, as it may behind a load balancer.
+#[test]
+fn scan_continues_on_another_proxy() {
+    let cluster = Cluster::shared();
+    let proxies = [cluster.proxy_for_new_keyspace("cursors", &[]), cluster.proxy(&["--keyspace", "cursors"])];
+    let scan = |proxy: usize, cursor: u64| {
+        let mut scan = redis::cmd("SCAN");
+        scan.arg(cursor).arg(&["MATCH", "warm:1?5", "COUNT", "30"]);
+        scan.query::<(u64, Vec<String>)>(&mut proxies[proxy % 2].connect_library())
+    };
     let mut cursor = 0;
     let mut found = Vec::new();
     let mut calls = 0;
     while cursor != 0 || calls == 0 {
-        let mut scan = redis::cmd("SCAN");
-        scan.arg(cursor).arg(&["MATCH", "warm:1?5", "COUNT", "30"]);
-        let (next, keys): (u64, Vec<String>) = scan.query(&mut proxy.connect_library()).unwrap();
+        let (next, keys) = scan(calls, cursor).unwrap();
         found.extend(keys);
         cursor = next;
         calls += 1;
     }
     assert_eq!(found, (0..10).map(|digit| format!("warm:1{digit}5")).collect::<Vec<_>>());
     assert_eq!(calls, 4, "only the 110 keys with the prefix are examined");
-    assert!(proxy.connect().request("SCAN 12345").starts_with("-ERR invalid cursor"));
+
+    // Without the cursor's key, only the proxy that has returned the cursor knows its place. The other starts again.
+    let (cursor, first_keys) = scan(0, 0).unwrap();
+    proxies[0].connect().assert_reply("DEL warm:126", ":1\r\n");
+    assert_eq!(scan(0, cursor).unwrap().1[0], "warm:135");
+    assert_eq!(scan(1, cursor).unwrap().1, first_keys);
+    assert!(scan(1, cursor + 7).unwrap_err().to_string().contains("invalid cursor"));
 }

@@ -1,7 +1,7 @@
 //! Compatibility tests with unmodified Redis clients.
 
 use crate::harness::Proxy;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, Unreplicated};
 use ringkv_testbed::{can_run, wait_until};
 use std::process::{Command, Output};
 
@@ -99,6 +99,18 @@ fn caches_locks_and_limiters_count_exactly_while_leaders_are_killed() {
             cluster.nodes.wait_until_healthy().unwrap();
         }
     });
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn redis_py_repeats_no_write_during_a_stall() {
+    if has_python_modules("redis", &peer("python")) {
+        let cluster = Unreplicated::start();
+        let proxy = Proxy::start(&["--seeds", &cluster.seeds[0]]);
+        let pid = cluster.nodes.node(3).pid().unwrap();
+        let argument = format!("{pid},{},{}", cluster.key_on(3, "tag"), peer("python"));
+        check_script("/usr/bin/python3", "stall.py", &proxy, &argument);
+    }
 }
 
 #[test]

@@ -134,13 +134,14 @@ fn info_has_the_fields_that_tools_read() {
 }
 
 #[test]
-fn command_may_have_100_000_keys() {
+fn command_may_have_100_000_keys_only_per_key() {
     let cluster = Cluster::shared();
-    let proxy = cluster.proxy_for_new_keyspace("many-keys", &[]);
-    let mut client = proxy.connect();
+    let atomic = cluster.proxy_for_new_keyspace("many-keys", &[]);
+    let per_key = cluster.proxy(&["--keyspace", "many-keys", "--multi-key", "per-key"]);
     let keys = Vec::from_iter((0..100_000).map(|at| format!("warm:{}", at % 300)));
-    client.send(command(&Vec::from_iter(["DEL"].into_iter().chain(keys.iter().map(String::as_str)))).as_bytes());
-    assert_eq!(client.read_line(), ":200");
+    let delete = command(&Vec::from_iter(["DEL"].into_iter().chain(keys.iter().map(String::as_str))));
+    atomic.connect().assert_error(delete.trim_end(), "-ERR the command exceeds 20,000 keys");
+    per_key.connect().assert_reply(delete.trim_end(), ":200\r\n");
 }
 
 fn check_connection_commands(client: &mut Client) {

@@ -44,6 +44,33 @@ fn last_writer_wins_keyspace_serves_plain_reads_and_writes() {
     client.expect("*2\r\n$1\r\n1\r\n$-1\r\n");
 }
 
+#[test]
+fn expiring_key_has_its_ttl_and_an_uncounted_delete_says_so() {
+    let cluster = Cluster::start();
+    let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: Some(3), write_quorum: Some(1) });
+    let replicas = Some(3);
+    let shards = Some(1);
+    let name = "brief".into();
+    cluster.admin(Command::CreateKeyspace {
+        name,
+        routing: Routing::Whole,
+        replicas,
+        shards,
+        watch_ms: None,
+        eventual,
+    });
+    cluster.wait_for_keyspace("brief");
+    let proxy = Proxy::start(&["--seeds", &cluster.seeds.join(","), "--keyspace", "brief", "--timeout-ms", "30000"]);
+    let lww = cluster.client().lww("brief").wait().unwrap();
+    lww.put("a", "1").ttl(std::time::Duration::from_secs(9000)).wait().unwrap();
+    let mut connection = proxy.connect_library();
+    let mut ask = |name: &str| redis::cmd(name).arg("a").query::<i64>(&mut connection).unwrap();
+    let times = ["TTL", "PTTL", "EXPIRETIME"].map(&mut ask);
+    assert!((8000..=9000).contains(&times[0]) && times[1] > 8_000_000 && times[2] > 1 << 30, "{times:?}");
+    cluster.nodes.kill(cluster.nodes.nodes()[2]).unwrap();
+    proxy.connect().assert_error("DEL none", "-UNKNOWN the command was applied");
+}
+
 /// Sends the write `line` until it has 3 copies. On a slow machine, a replica can miss the coordinator's time limit.
 fn write(client: &mut Client, line: &str) {
     wait_until(line, || {
@@ -70,13 +97,13 @@ fn pipeline_keeps_its_order(client: &mut Client) {
         ("DEL a none", ":0"),
     ];
     let lines: String = script.iter().map(|(line, _)| format!("{line}\r\n")).collect();
-    // A slow machine can cause an underreplicated write, or a DEL that counts a key which it could not read in time.
+    // A slow machine can cause an underreplicated write, or a DEL that could not read its keys in time.
     wait_until("the pipeline gets its replies", || {
         client.send(format!("{lines}ECHO end\r\n").as_bytes());
         let replies = std::iter::repeat_with(|| client.read_line()).take_while(|line| line != "end");
         let found: Vec<String> = replies.map(|line| line.split(' ').next().unwrap().to_owned()).collect();
         let expected: Vec<&str> = script.iter().flat_map(|(_, reply)| reply.split(' ')).chain(["$3"]).collect();
-        let was_slow = found.iter().any(|word| word == "-UNDERREPLICATED") || found[found.len() - 2] != ":0";
+        let was_slow = found.iter().any(|word| word == "-UNDERREPLICATED" || word == "-UNKNOWN");
         assert!(was_slow || found == expected, "{found:?}");
         !was_slow
     });

@@ -92,7 +92,7 @@ fn no_reader_sees_part_of_an_mset_or_a_del() {
 #[test]
 fn readers_see_part_of_a_write_in_per_key_mode() {
     let cluster = Cluster::shared();
-    let (proxy, keys) = start(&cluster, "torn", &["--multi-key", "per-key"]);
+    let (proxy, keys) = start(&cluster, "torn", &["--multi-key", "per-key", "--pipeline-order", "per-key"]);
     wait_until("a read across shards is torn", || is_torn(&proxy, &keys, 0));
     wait_until("a read of one hash tag is torn", || is_torn(&proxy, &tagged_keys(), 0));
     let script = format!("MSETNX a 1 b 2\r\nMULTI\r\nRENAME a {0}\r\nINCR {0}\r\nEXEC", keys[0]);
@@ -187,7 +187,7 @@ fn renames_keep_each_value_once_and_msetnx_has_one_winner() {
 
 #[test]
 #[ignore = "run by .ci/slow"]
-fn beyond_the_limits_transactions_fail_whole_and_other_commands_run_per_key() {
+fn commands_that_cannot_be_atomic_write_nothing() {
     let cluster = Cluster::shared();
     let (proxy, _) = start(&cluster, "limits", &[]);
     let mut client = proxy.connect();
@@ -198,16 +198,21 @@ fn beyond_the_limits_transactions_fail_whole_and_other_commands_run_per_key() {
         client.read_line()
     };
     let large = "x".repeat(9 << 20);
-    for (keys, value, limit) in [(10_001, "x", "20,000"), (20_001, "x", "20,000"), (2, &large[..], "16.5 MiB")] {
-        let reply = request("MSETNX", keys, Some(value));
-        assert!(reply.starts_with("-ERR ") && reply.contains(limit), "{reply}");
+    for (name, keys, value, limit) in [
+        ("MSETNX", 10_001, Some("x"), "20,000"),
+        ("MSETNX", 20_001, Some("x"), "20,000"),
+        ("MSETNX", 2, Some(&large[..]), "16.5 MiB"),
+        ("MSET", 20_001, Some("x"), "--multi-key per-key"),
+        ("MSET", 2, Some(&large[..]), "--multi-key per-key"),
+    ] {
+        let reply = request(name, keys, value);
+        assert!(reply.starts_with("-ERR ") && reply.contains(limit), "{name}: {reply}");
     }
-    assert_eq!(request("EXISTS", 20_001, None), ":0");
+    assert_eq!(request("EXISTS", 20_000, None), ":0");
     assert_eq!(request("MSETNX", 10_000, Some("x")), ":1");
+    for name in ["DEL", "UNLINK", "MGET", "EXISTS", "TOUCH"] {
+        assert!(request(name, 20_001, None).starts_with("-ERR the command exceeds 20,000 keys"), "{name}");
+    }
     assert_eq!(request("EXISTS", 20_000, None), ":10000");
     assert_eq!(request("DEL", 20_000, None), ":10000");
-    assert_eq!(request("MSET", 20_001, Some("x")), "+OK");
-    assert_eq!(request("MSET", 2, Some(&large)), "+OK");
-    assert_eq!(request("EXISTS", 2, None), ":2");
-    assert_eq!(request("DEL", 20_001, None), ":20001");
 }

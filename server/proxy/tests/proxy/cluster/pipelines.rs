@@ -1,14 +1,13 @@
 //! Tests of the order, the deadline and the end of a pipeline, and of many clients on one key.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, Unreplicated};
 use crate::harness::{Client, bulk};
-use ringkv::internal::ClientExt;
 use ringkv_testbed::wait_until;
-use ringkv_wire::msg::admin::InitOptions;
 use std::sync::Arc;
 use std::time::Duration;
 
 const INCREMENT: &str = "EVAL \"return redis.call('incr', KEYS[1])\" 1";
+const PER_KEY: [&str; 2] = ["--pipeline-order", "per-key"];
 const NOT_SENT: &str = "-NOTAPPLIED the command was not sent";
 
 /// Returns `commands` once for each of `count` numbers, which replace the `#`.
@@ -26,7 +25,7 @@ fn read_number(client: &mut Client) -> u64 {
 fn interleaved_commands_on_distinct_keys_share_commits() {
     // Other tests would add entries to a shared cluster.
     let cluster = Cluster::start();
-    let proxy = cluster.proxy(&[]);
+    let proxy = cluster.proxy(&PER_KEY);
     let mut client = proxy.connect();
     for (commands, replies) in [
         ("SET {t}a# 1\r\nEXPIRE {t}a# 900", "+OK\r\n:1\r\n"),
@@ -47,7 +46,7 @@ fn interleaved_commands_on_distinct_keys_share_commits() {
 #[ignore = "run by .ci/slow"]
 fn large_replies_that_pass_earlier_commands_are_bounded() {
     let cluster = Cluster::shared();
-    let proxy = cluster.proxy_for_new_keyspace("passing", &["--output-buffer-mib", "2"]);
+    let proxy = cluster.proxy_for_new_keyspace("passing", &[PER_KEY, ["--output-buffer-mib", "2"]].concat());
     let mut client = proxy.connect();
     let value = "\0".repeat((1 << 20) - 1) + "x";
     client.assert_reply("SETRANGE large 1048575 x", ":1048576\r\n");
@@ -76,7 +75,7 @@ fn pipeline_without_a_majority_waits_for_one_timeout() {
     clients[4].send(for_each_number("EVAL 'return 1' 0\r\nSET k# 1\r\nSELECT 0", 10).as_bytes());
     // Each pipeline, its number of replies, and how many of them its first batch can have.
     let pipelines = [
-        (for_each_number("SET k# 1\r\nEXPIRE k# 900", 10), 20, 10),
+        (for_each_number("SET k# 1\r\nEXPIRE k# 900", 10), 20, 20),
         (for_each_number("SET k# 1", 4000), 4000, 1024),
         (for_each_number(&format!("{INCREMENT} k\r\nGET k"), 10), 20, 1),
         (for_each_number("WATCH k#", 10), 10, 1),
@@ -97,23 +96,15 @@ fn pipeline_without_a_majority_waits_for_one_timeout() {
 
 #[test]
 fn shard_that_is_down_fails_only_its_own_keys_of_a_pipeline() {
-    let kvnode = ringkv_testbed::fresh_program("kvnode", env!("CARGO_BIN_EXE_kvproxy"));
-    let mut cluster = ringkv_testbed::Cluster::new(kvnode, tempfile::tempdir().unwrap(), 3).unwrap();
-    cluster.start_all().unwrap();
-    cluster.found(InitOptions { nodes: Some(3), replicas: Some(1), shards: Some(8), ..Default::default() }).unwrap();
-    let seeds = [cluster.node(1).address.to_string()];
-    let proxy = crate::harness::Proxy::for_cluster(&seeds, &["--timeout-ms", "1500", "--threads", "1"]);
-    let map = ringkv::Client::builder().seeds(&seeds).connect_blocking().unwrap().map().wait().unwrap();
-    let node_of = |key: String| {
-        map.shard_of(map.keyspace("default").unwrap().id, key.as_bytes()).unwrap().stores().next().unwrap().node
-    };
-    let lost = map.nodes.iter().find(|node| node.address.to_string() == cluster.node(3).address.to_string()).unwrap();
-    cluster.kill(3);
+    let mut cluster = Unreplicated::start();
+    let args = [PER_KEY, ["--timeout-ms", "1500"], ["--threads", "1"]].concat();
+    let proxy = crate::harness::Proxy::for_cluster(&cluster.seeds, &args);
+    cluster.nodes.kill(3);
     let mut client = proxy.connect();
     client.send(for_each_number("SET k# 1\r\nINCR k#", 60).as_bytes());
     let is_down = |number: &usize| {
         let replies = [client.read_line(), client.read_line()];
-        let is_down = node_of(format!("k{number}")) == lost.id;
+        let is_down = cluster.is_on(3, &format!("k{number}"));
         assert!(if is_down { replies[1].starts_with(NOT_SENT) } else { replies == ["+OK", ":2"] }, "{replies:?}");
         is_down
     };

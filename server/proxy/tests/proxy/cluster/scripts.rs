@@ -15,7 +15,9 @@ fn eval(client: &mut Client, script: &str) -> String {
 #[ignore = "run by .ci/slow"]
 fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
     let cluster = Cluster::shared();
-    let proxy = cluster.proxy_for_new_keyspace("hostile", &["--threads", "1", "--metrics", "127.0.0.1:0"]);
+    // The timeout must not end a script before its own limit does.
+    let args = ["--threads", "1", "--metrics", "127.0.0.1:0", "--timeout-ms", "600000"];
+    let proxy = cluster.proxy_for_new_keyspace("hostile", &args);
     let mut client = proxy.connect();
     for (script, error) in [
         ("while true do end", "-ERR the script exceeds 50 million instructions"),
@@ -69,6 +71,18 @@ fn deepest_recursion_fits_into_the_stacks_of_all_threads() {
             assert!(client.read_line().contains("C stack overflow"));
         }
     }
+}
+
+/// Each script ends within the timeout, so only a deadline for the whole command can stop the transaction.
+#[test]
+fn command_of_many_steps_is_answered_at_the_timeout() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("many-steps", &["--timeout-ms", "500"]);
+    let script = command(&["EVAL", "for i = 1, 1e6 do end return redis.call('incr', KEYS[1])", "1", "k"]);
+    let replies = proxy.connect().request_and_quit(&format!("MULTI\r\n{}EXEC\r\nSET later 1", script.repeat(500)));
+    let errors = Vec::from_iter(replies.lines().filter(|line| line.starts_with('-')));
+    assert!(errors.len() == 2 && errors[0].contains("did not end within --timeout-ms"), "{errors:?}");
+    wait_until("no key exists", || proxy.connect().request("EXISTS k later") == ":0");
 }
 
 /// The timeout is shorter than an election, so the clients get errors.

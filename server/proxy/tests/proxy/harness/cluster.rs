@@ -1,9 +1,11 @@
 //! A 3-node ringkv cluster inside the test process.
 
 use crate::harness::Proxy;
+use ringkv::internal::ClientExt;
 use ringkv_testbed::{TIMEOUT, admin_call, wait_until};
 use ringkv_testing::TestCluster;
-use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::admin::{Command, InitOptions};
+use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 pub struct Cluster {
@@ -56,5 +58,36 @@ impl Cluster {
 
     pub fn proxy(&self, extra_args: &[&str]) -> Proxy {
         Proxy::for_cluster(&self.seeds, extra_args)
+    }
+}
+
+/// Three `kvnode` processes with one replica of each shard, so that a test can stop some shards and keep the others.
+pub struct Unreplicated {
+    pub nodes: ringkv_testbed::Cluster,
+    pub seeds: [String; 1],
+    map: Arc<ClusterMap>,
+}
+
+impl Unreplicated {
+    pub fn start() -> Unreplicated {
+        let kvnode = ringkv_testbed::fresh_program("kvnode", env!("CARGO_BIN_EXE_kvproxy"));
+        let mut nodes = ringkv_testbed::Cluster::new(kvnode, tempfile::tempdir().unwrap(), 3).unwrap();
+        nodes.start_all().unwrap();
+        nodes.found(InitOptions { nodes: Some(3), replicas: Some(1), shards: Some(8), ..Default::default() }).unwrap();
+        let seeds = [nodes.node(1).address.to_string()];
+        let client = ringkv::Client::builder().seeds(&seeds).connect_timeout(TIMEOUT).connect_blocking().unwrap();
+        Unreplicated { map: client.map().wait().unwrap(), nodes, seeds }
+    }
+
+    /// Returns whether the node with this `number` has `key`.
+    pub fn is_on(&self, number: u32, key: &str) -> bool {
+        let shard = self.map.shard_of(self.map.keyspace("default").unwrap().id, key.as_bytes()).unwrap();
+        let owner = self.map.nodes.iter().find(|node| shard.stores().any(|store| store.node == node.id)).unwrap();
+        owner.address.to_string() == self.nodes.node(number).address.to_string()
+    }
+
+    /// Returns a key that starts with `prefix`, and that the node with this `number` has.
+    pub fn key_on(&self, number: u32, prefix: &str) -> String {
+        (0..).map(|at| format!("{prefix}{at}")).find(|key| self.is_on(number, key)).unwrap()
     }
 }

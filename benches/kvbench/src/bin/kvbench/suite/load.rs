@@ -139,7 +139,7 @@ pub async fn measure(
             servers.wait_until_idle(IDLE_WAIT).await?;
         }
         Access::Pipeline(threads) if servers.system == System::Ringkv => {
-            let (_, port) = proxy.insert(servers.start_proxy(machine, threads).await?);
+            let (_, port) = proxy.insert(servers.start_proxy(machine, &["--threads", &threads.to_string()]).await?);
             pipeline_address = Some(port.address().to_string());
         }
         Access::Pipeline(_) => pipeline_address = servers.addresses.first().cloned(),

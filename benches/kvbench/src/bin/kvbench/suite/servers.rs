@@ -193,21 +193,21 @@ impl Servers {
         run_to_end(&machine.own_program("kvctl")?, &args).await.map(drop)
     }
 
-    /// Starts a kvproxy for these servers, on their CPU.
-    pub async fn start_proxy(&self, machine: &Machine, threads: u8) -> anyhow::Result<(Process, Port)> {
+    /// Starts a kvproxy with `flags` for these servers, on their CPU.
+    pub async fn start_proxy(&self, machine: &Machine, flags: &[&str]) -> anyhow::Result<(Process, Port)> {
         let port = Port::reserve()?;
         let mut command = Command::new(machine.own_program("kvproxy")?);
         let listen = port.address().to_string();
         command.args([if self.system == System::Ringkv { "--seeds" } else { "--redis" }, &self.addresses.join(",")]);
-        command.args(["--listen", &listen, "--threads", &threads.to_string()]);
+        command.args(["--listen", &listen]).args(flags);
         let mut proxy = Process::spawn_with(command, &self.cluster.dir().join("kvproxy.log"), self.cluster.options)?;
         wait_for_listener(&listen, || proxy.check_running()).await?;
         Ok((proxy, port))
     }
 
     /// Starts a kvproxy that counts as one of the servers, and returns its address.
-    pub async fn add_proxy(&mut self, machine: &Machine) -> anyhow::Result<String> {
-        let (proxy, port) = self.start_proxy(machine, 1).await?;
+    pub async fn add_proxy(&mut self, machine: &Machine, flags: &[&str]) -> anyhow::Result<String> {
+        let (proxy, port) = self.start_proxy(machine, flags).await?;
         let address = port.address().to_string();
         self.others.push(proxy);
         self.ports.push(port);

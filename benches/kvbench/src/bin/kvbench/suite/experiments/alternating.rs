@@ -103,17 +103,20 @@ impl Suite<'_> {
 
     /// Without Valkey, only the cluster mode is measured.
     pub(super) async fn compare_proxies(&mut self, dataset: Dataset) -> anyhow::Result<()> {
-        let mut setups = Vec::new();
+        let mut setups: Vec<(_, _, &[&str])> = Vec::new();
         if self.results.measured_systems().contains(&System::Valkey) {
-            setups.extend([("ring mode", Setup::VolatileValkey(3)), ("direct", Setup::VolatileValkey(1))]);
+            setups.push(("ring mode", Setup::VolatileValkey(3), &[]));
+            setups.push(("direct", Setup::VolatileValkey(1), &[]));
         }
-        setups.push(("cluster mode", Setup::Usual(System::Ringkv)));
+        let cluster = Setup::Usual(System::Ringkv);
+        setups.push(("cluster mode", cluster, &["--threads", "1"]));
+        setups.push(("order per key", cluster, &["--threads", "1", "--pipeline-order", "per-key"]));
         let mut started = Vec::new();
-        for (name, setup) in setups {
+        for (name, setup, flags) in setups {
             let mut servers = Servers::start(self.machine, setup, dataset).await?;
             let address = match servers.addresses.as_slice() {
                 [only] => only.clone(),
-                _ => servers.add_proxy(self.machine).await?,
+                _ => servers.add_proxy(self.machine, flags).await?,
             };
             load::write_all(self.machine, &servers, Route::Pipeline(&address), dataset).await?;
             started.push((name, servers, address));
