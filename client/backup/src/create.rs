@@ -236,9 +236,11 @@ fn unit_file(id: BackupId, unit: &Unit) -> String {
     format!("{}/{}", units_folder(id), unit.shard)
 }
 
-/// Reads the file of a finished unit. A unit whose file is damaged counts as unfinished.
+/// Reads the file of a finished unit. A unit whose file is damaged counts as unfinished. A wrong answer only repeats
+/// work, whereas a proof would list the files of all units for each one.
 async fn finished_unit(repository: Repository, name: String) -> anyhow::Result<Option<Unit>> {
-    unless_damaged(repository.get_json(&name).await)
+    let file = unless_damaged(repository.get_unproven(&name).await)?;
+    Ok(file.and_then(|file| serde_json::from_slice(&file).ok()))
 }
 
 /// Returns whether an earlier process has finished the unit with the file `name`, and its layers are still intact.

@@ -213,16 +213,14 @@ impl Merge {
     }
 }
 
-/// Checks that the segments of `layers` exist and have their size, without reading them.
+/// Checks that the segments of `layers` exist and have their size. It reads a layer only if its listing differs.
 pub(crate) async fn check_segments(repository: &Repository, layers: &[Layer]) -> anyhow::Result<()> {
     for layer in layers {
-        let folder = format!("{DATA}/{}", layer.name);
-        let files = repository.file_sizes(&folder).await?;
+        let files = repository.file_sizes(&format!("{DATA}/{}", layer.name)).await?;
         let sizes = (0..layer.segments).map(|number| files.get(&segment_file(&layer.name, number)));
         let total = sizes.sum::<Option<u64>>();
         if total != Some(layer.bytes) {
-            let damage = damaged(&folder, "has a missing or truncated segment");
-            return Err(repository.record_damage(&layer.name, damage).await);
+            verify_layer(repository, layer).await?;
         }
     }
     Ok(())

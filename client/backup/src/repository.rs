@@ -11,6 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ring::digest::{self, SHA256};
@@ -22,6 +23,10 @@ use crate::location::Location;
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
 /// A file ends with a newline, 64 hexadecimal digits and another newline.
 const TRAILER_BYTES: usize = 66;
+/// The most attempts to get answers that agree. Another command may change a file between two requests.
+const READS_MAX: usize = 5;
+/// The advice for a location whose answers contradict each other.
+pub(crate) const WRONG_ANSWERS_REMEDY: &str = "check its server, and any gateway or cache in front of that";
 
 /// The error for a file that is missing, corrupt, or not of the given key. Reading it again will not help.
 #[derive(Debug, thiserror::Error)]
@@ -88,10 +93,39 @@ impl Repository {
     }
 
     /// Returns the verified content of a file, or `None` if there is no such file.
+    ///
+    /// Commands delete data because a file is missing or [`Damaged`], and a gateway can answer wrongly. Both results
+    /// therefore need proof: two equal reads, and a listing that agrees with them on the file's existence and size.
     pub async fn get(&self, name: &str) -> anyhow::Result<Option<Bytes>> {
-        let Some(mut body) = self.store.get(name).await? else { return Ok(None) };
+        let folder = name.rsplit_once('/').map_or("", |(folder, _)| folder);
+        let mut previous = None;
+        for _ in 0..READS_MAX {
+            let stored = match self.store.get(name).await {
+                Err(error) if error.is::<Damaged>() => self.store.get(name).await?,
+                read => read?,
+            };
+            let content = stored.clone().map(|stored| self.decode(name, stored)).transpose();
+            if let Ok(Some(_)) = content {
+                return content;
+            }
+            let bytes = stored.as_ref().map(|stored| stored.len() as u64);
+            if previous.as_ref() == Some(&stored) && self.file_sizes(folder).await?.remove(name) == bytes {
+                return content;
+            }
+            previous = Some(stored);
+        }
+        bail!("the reads of {name} contradict the listing of its folder; {WRONG_ANSWERS_REMEDY}")
+    }
+
+    /// Like [`Repository::get`], but trusts one read. It suits only a caller that loses nothing by a wrong answer.
+    pub(crate) async fn get_unproven(&self, name: &str) -> anyhow::Result<Option<Bytes>> {
+        self.store.get(name).await?.map(|stored| self.decode(name, stored)).transpose()
+    }
+
+    /// Decrypts the stored bytes of the file `name`, or checks and removes their trailer.
+    fn decode(&self, name: &str, mut body: Bytes) -> anyhow::Result<Bytes> {
         if let Some(key) = &self.key {
-            return key.decrypt(name, body).map(Some);
+            return key.decrypt(name, body);
         } else if body.starts_with(encryption::MAGIC) {
             return Err(damaged(name, "of the location is encrypted; pass its key with --key-file"));
         }
@@ -99,7 +133,7 @@ impl Repository {
         if end != trailer(name, &body) {
             return Err(damaged(name, "is truncated or corrupt: its checksum does not match"));
         }
-        Ok(Some(body))
+        Ok(body)
     }
 
     /// Deletes a file, if it exists.

@@ -7,6 +7,7 @@ mod harness;
 mod safeguards;
 mod space;
 mod units;
+mod wrong_answers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Che
 use object_store::client::HttpError;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
 
 use super::{Entry, Location, Reply};
 use crate::line::escaped;
@@ -161,12 +161,24 @@ impl Location for S3 {
     }
 }
 
-/// Returns `None` for a missing file. A missing bucket has the same status, but says nothing about the file.
+/// Returns `None` for a missing file. A missing bucket and a gateway without a route have the status 404 too.
 fn unless_missing<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
     match result {
-        Err(object_store::Error::NotFound { source, .. }) if !source.to_string().contains("NoSuchBucket") => Ok(None),
+        Err(error) if response(&error) == Some((404, "NoSuchKey")) => Ok(None),
         other => other.map(Some),
     }
+}
+
+/// Returns the HTTP status of a failed request, and its S3 error code, which is empty if the reply has none.
+fn response(error: &object_store::Error) -> Option<(u16, &str)> {
+    let failure = sources(error).find_map(|cause| cause.downcast_ref::<RetryError>())?;
+    let code = failure.body().and_then(|document| field(document, "Code>"));
+    Some((failure.status()?.as_u16(), code.unwrap_or_default()))
+}
+
+/// Returns the text after `tag` in an S3 error document.
+fn field<'a>(document: &'a str, tag: &str) -> Option<&'a str> {
+    document.split_once(tag)?.1.split('<').next()
 }
 
 /// The reason why a request has failed.
@@ -179,22 +191,34 @@ enum Cause {
     Setting(&'static str),
 }
 
-/// Parts of an error's text with their cause, of which the first match counts. The library exposes no status or code.
-const CAUSES: [(&[&str], Cause); 6] = [
-    // Amazon S3 has no limit. These are the codes of MinIO and Ceph.
-    (&["StorageFull", "QuotaExceeded", "code: 507"], Cause::Full),
-    (&["code: 501"], Cause::Setting("whether the server needs AWS_REQUEST_CHECKSUM_CALCULATION=when_required")),
-    (
-        &["code: 5", "code: 408", "code: 429", "RequestTimeout", "IncompleteBody", "BadDigest", "OperationAborted"],
-        Cause::Outage,
-    ),
-    (&["RequestTimeTooSkewed"], Cause::Setting("this machine's clock")),
-    (&["AccessDenied"], Cause::Setting("the permissions of AWS_ACCESS_KEY_ID, and the bucket's policy")),
-    (
-        &["code: 401", "code: 403", "InvalidToken", "ExpiredToken"],
-        Cause::Setting("AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"),
-    ),
-];
+/// The advice for an error that has no more specific one, such as `NoSuchBucket` or `PermanentRedirect`.
+const WRONG_BUCKET: Cause = Cause::Setting("the bucket's name and settings, AWS_REGION and AWS_ENDPOINT");
+
+/// Returns the cause of an error reply. The codes are those of "Error responses" in the Amazon S3 API reference.
+fn classify_response(status: u16, code: &str, was_reached: bool) -> Cause {
+    // Amazon S3 has no limit. MinIO and Ceph have several codes for theirs.
+    if status == 507 || code.contains("StorageFull") || code.contains("QuotaExceeded") {
+        return Cause::Full;
+    }
+    Cause::Setting(match (status, code) {
+        (501, _) => "whether the server needs AWS_REQUEST_CHECKSUM_CALCULATION=when_required",
+        (307 | 408 | 429 | 500.., _)
+        | (_, "RequestTimeout" | "IncompleteBody" | "BadDigest" | "XAmzContentSHA256Mismatch")
+        | (_, "OperationAborted" | "KMS.ThrottlingException") => return Cause::Outage,
+        // A gateway has lost its route to the server.
+        (404, "") if was_reached => return Cause::Outage,
+        (_, "RequestTimeTooSkewed") => "this machine's clock",
+        (_, "InvalidObjectState") => "the bucket's lifecycle rules, and bring the file back from its archive class",
+        (_, "AccountProblem" | "AllAccessDisabled" | "InvalidPayer" | "NotSignedUp") => "the state of the S3 account",
+        (_, "AccessDenied") => "that the policies allow s3:ListBucket, s3:GetObject, s3:PutObject and s3:DeleteObject",
+        _ if code.starts_with("KMS.") => "the KMS key that encrypts the bucket",
+        (413, _) | (_, "EntityTooLarge") => "the size limit for uploads of the server and its gateway",
+        (401 | 403, _) | (_, "InvalidToken" | "ExpiredToken" | "TokenRefreshRequired") => {
+            "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
+        }
+        _ => return WRONG_BUCKET,
+    })
+}
 
 fn classify(error: &object_store::Error, was_reached: bool) -> Cause {
     let text = error.to_string();
@@ -211,8 +235,7 @@ fn classify(error: &object_store::Error, was_reached: bool) -> Cause {
     if sources(error).any(|cause| cause.is::<HttpError>()) {
         return Cause::Outage;
     }
-    let known = CAUSES.iter().find(|(parts, _)| parts.iter().any(|part| text.contains(part)));
-    known.map_or(Cause::Setting("the bucket's name and settings, AWS_REGION and AWS_ENDPOINT"), |&(_, cause)| cause)
+    response(error).map_or(WRONG_BUCKET, |(status, code)| classify_response(status, code, was_reached))
 }
 
 fn sources(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
@@ -233,7 +256,7 @@ fn describe(error: &object_store::Error) -> String {
 /// may repeat the signed request with its session token, also in hexadecimal.
 fn redact(text: &str, secrets: impl Iterator<Item = String>) -> String {
     let (head, document) = text.split_once('<').unwrap_or((text, ""));
-    let fields = ["Code>", "Message>"].iter().filter_map(|tag| document.split_once(tag)?.1.split('<').next());
+    let fields = ["Code>", "Message>"].iter().filter_map(|tag| field(document, tag));
     let text = format!("{head}{}", Vec::from_iter(fields).join(": "));
     secrets.filter(|secret| !secret.is_empty()).fold(text, |text, secret| text.replace(&secret, "(hidden)"))
 }

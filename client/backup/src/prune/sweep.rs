@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::create::{heartbeat_file, units_folder};
 use crate::layer::DATA;
 use crate::manifest::{BACKUPS, BackupId, Layer, UnitList};
-use crate::repository::{Catalog, Damaged, Repository, unless_damaged};
+use crate::repository::{Catalog, Damaged, Repository, WRONG_ANSWERS_REMEDY, unless_damaged};
 
 /// The number of times that a sweep tries to get a stable view of the backups.
 const ATTEMPTS: usize = 10;
@@ -54,7 +54,7 @@ pub async fn sweep(repository: &Repository) -> anyhow::Result<u64> {
     let ended = repository.catalog().await?.complete;
     // The folders are listed first, so the pending file of each one is older than the view of the mark.
     let folders = repository.list(DATA).await?;
-    let Marks { catalog, used } = mark(repository).await?;
+    let Marks { catalog, used } = mark(repository, &folders).await?;
     let mut by_writer = BTreeMap::<BackupId, Vec<&String>>::new();
     for folder in folders.difference(&used) {
         Layer::writer(folder).into_iter().for_each(|id| by_writer.entry(id).or_default().push(folder));
@@ -108,10 +108,13 @@ struct Marks {
 
 /// A reference passes from a manifest to a pending file and on to the next manifest, and a listing is not atomic. The
 /// result therefore counts only if the listings before and after it are equal.
-async fn mark(repository: &Repository) -> anyhow::Result<Marks> {
+async fn mark(repository: &Repository, folders: &BTreeSet<String>) -> anyhow::Result<Marks> {
     let mut damage = None;
     for _ in 0..ATTEMPTS {
         let catalog = repository.catalog().await?;
+        if lacks_a_backup(repository, &catalog, folders).await? {
+            continue;
+        }
         match used_layers(repository, &catalog).await {
             Ok(used) if repository.catalog().await? == catalog => return Ok(Marks { catalog, used }),
             Ok(_) => damage = None,
@@ -120,7 +123,26 @@ async fn mark(repository: &Repository) -> anyhow::Result<Marks> {
             Err(error) => return Err(error),
         }
     }
-    damage.map_or_else(|| bail!("other commands keep changing the location, so no space was freed; run a prune"), Err)
+    let problem = "no space was freed, because the location keeps changing, or its listing lacks a backup";
+    damage.map_or_else(|| bail!("{problem}; run a prune, or {WRONG_ANSWERS_REMEDY}"), Err)
+}
+
+/// Returns whether the writer of one of `folders` has a manifest or a pending file, although `catalog` lists neither.
+async fn lacks_a_backup(
+    repository: &Repository,
+    catalog: &Catalog,
+    folders: &BTreeSet<String>,
+) -> anyhow::Result<bool> {
+    let writers = BTreeSet::from_iter(folders.iter().filter_map(|folder| Layer::writer(folder)));
+    for id in writers.into_iter().filter(|id| !catalog.complete.contains(id) && !catalog.pending.contains(id)) {
+        // The manifest replaces the pending file, so this order cannot miss both.
+        for name in [id.pending_file(), id.manifest_file()] {
+            if repository.get_unproven(&name).await?.is_some() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 async fn used_layers(repository: &Repository, catalog: &Catalog) -> anyhow::Result<BTreeSet<String>> {

@@ -6,7 +6,7 @@ use anyhow::{Context, anyhow, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Damaged, Repository, damaged, unless_damaged};
+use super::{Damaged, READS_MAX, Repository, WRONG_ANSWERS_REMEDY, damaged, unless_damaged};
 use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList, format_1};
 use crate::refused;
 use crate::reporter::Reporter;
@@ -42,10 +42,21 @@ impl Catalog {
 impl Repository {
     /// Lists the backups.
     pub async fn catalog(&self) -> anyhow::Result<Catalog> {
-        let names = self.list(BACKUPS).await?;
+        let names = self.list_backups().await?;
         let ids = |suffix| names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
         let damaged = names.iter().filter_map(|name| name.strip_suffix(DAMAGED)).map(String::from).collect();
         Ok(Catalog { complete: ids(".manifest"), pending: ids(".pending"), damaged })
+    }
+
+    /// Lists the folder of the manifests. The owner file sorts after them, so a listing without it was cut short.
+    async fn list_backups(&self) -> anyhow::Result<BTreeSet<String>> {
+        for _ in 0..READS_MAX {
+            let names = self.list(BACKUPS).await?;
+            if names.contains("owner") || self.store.get(OWNER).await?.is_none() {
+                return Ok(names);
+            }
+        }
+        bail!("the listing of the location lacks {OWNER}, so it is incomplete; {WRONG_ANSWERS_REMEDY}")
     }
 
     /// Returns the ID of a backup that begins at `now_ms`. It sorts last even if an earlier clock was ahead. Only

@@ -1,6 +1,7 @@
 //! A cluster that is a map in memory, and a location that fails, pauses and counts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -165,6 +166,28 @@ pub struct Fault {
     pub is_crash: bool,
 }
 
+/// A wrong answer of the location about one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Answer {
+    NotFound,
+    /// A read returns a gateway's page.
+    ErrorPage,
+    /// A listing lacks the file.
+    Unlisted,
+    /// A listing of the file's folder ends before the file.
+    ShortListing,
+}
+
+/// The requests about the file `name` that get a wrong answer.
+#[derive(Clone, Debug)]
+pub struct WrongAnswers {
+    pub name: String,
+    pub answer: Answer,
+    /// The numbers of these requests, among those that could get the answer.
+    pub numbers: Range<usize>,
+    pub requests: usize,
+}
+
 #[derive(Debug, Default)]
 pub struct State {
     pub files: BTreeMap<String, Bytes>,
@@ -173,6 +196,7 @@ pub struct State {
     pub read_bytes: usize,
     pub capacity_bytes: Option<usize>,
     pub fault: Option<Fault>,
+    pub wrong_answers: Option<WrongAnswers>,
     pub is_encrypted: bool,
     /// If set, each request first yields for a random time.
     pub pauses: Option<StdRng>,
@@ -213,6 +237,14 @@ impl Store {
 
     pub fn used_bytes(&self) -> usize {
         self.state().files.values().map(Bytes::len).sum()
+    }
+
+    /// Returns the name of a file that `is_concerned` accepts, if the present request gets `answer` about it.
+    fn answers(&self, answer: Answer, is_concerned: impl Fn(&str) -> bool) -> Option<String> {
+        let mut state = self.state();
+        let wrong = state.wrong_answers.as_mut().filter(|it| it.answer == answer && is_concerned(&it.name))?;
+        wrong.requests += 1;
+        wrong.numbers.contains(&(wrong.requests - 1)).then(|| wrong.name.clone())
     }
 
     async fn request<T>(&self, run: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> anyhow::Result<T> {
@@ -257,7 +289,9 @@ impl Location for Store {
     fn get<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
         let bytes = self.state().files.get(name).map_or(0, Bytes::len);
         self.state().read_bytes += bytes;
-        Box::pin(self.request(|files| files.get(name).cloned()))
+        let is_hidden = self.answers(Answer::NotFound, |it| it == name).is_some();
+        let page = self.answers(Answer::ErrorPage, |it| it == name).map(|_| Bytes::from("<html>Sorry</html>"));
+        Box::pin(self.request(move |files| page.or(files.get(name).cloned()).filter(|_| !is_hidden)))
     }
 
     fn delete<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
@@ -269,7 +303,14 @@ impl Location for Store {
             let mut parts = path.strip_prefix(folder)?.strip_prefix('/')?.split('/');
             Some(Entry { name: parts.next()?.to_owned(), bytes: parts.next().is_none().then_some(body.len() as u64) })
         };
-        Box::pin(self.request(move |files| files.iter().filter_map(entry).collect()))
+        let is_in_folder = |name: &str| name.rsplit_once('/').is_some_and(|(parent, _)| parent == folder);
+        let unlisted = self.answers(Answer::Unlisted, is_in_folder);
+        let end = self.answers(Answer::ShortListing, is_in_folder);
+        let is_listed =
+            move |path: &String| Some(path) != unlisted.as_ref() && end.as_ref().is_none_or(|end| path < end);
+        Box::pin(
+            self.request(move |files| files.iter().filter(|(path, _)| is_listed(path)).filter_map(entry).collect()),
+        )
     }
 }
 

@@ -156,6 +156,55 @@ fn wrong_setting_is_named_and_not_taken_for_an_outage() {
 
 #[test]
 #[ignore = "run by .ci/long backups"]
+fn one_wrong_answer_of_a_gateway_costs_no_backup() {
+    let Some(site) = Site::start() else { return };
+    let ids = [1, 2, 3].map(|number| {
+        site.cluster.ok(&format!("put key {number}"));
+        site.location.json(&site.cluster, "create --full")["id"].as_str().unwrap().to_owned()
+    });
+    // The plan reads the manifest first, and the sweep again.
+    for fault in [Fault::Page(404), Fault::Reply(404, "NoSuchKey")] {
+        for number in [2, 1] {
+            let manifest = format!("/{}.manifest ", ids[1]);
+            let mut seen = 0;
+            let gateway = Gateway::start(&site.minio, move |head| {
+                seen += usize::from(head.contains(&manifest));
+                (head.contains(&manifest) && seen == number).then_some(fault)
+            });
+            assert_eq!(site.exits("prune --keep 7", &gateway, 0).json()["freed_bytes"], 0, "{fault:?} {number}");
+            site.location.json(&site.cluster, &format!("verify --backup {}", ids[1]));
+        }
+    }
+}
+
+#[test]
+#[ignore = "run by .ci/long backups"]
+fn each_error_gets_its_advice_or_a_retry() {
+    let Some(site) = Site::start() else { return };
+    for (fault, code, advice) in [
+        (Fault::Reply(403, "InvalidObjectState"), 2, "archive"),
+        (Fault::Reply(403, "AllAccessDisabled"), 2, "account"),
+        (Fault::Reply(403, "AccessDenied"), 2, "s3:ListBucket"),
+        (Fault::Reply(403, "SignatureDoesNotMatch"), 2, "AWS_SECRET_ACCESS_KEY"),
+        (Fault::Reply(403, "RequestTimeTooSkewed"), 2, "clock"),
+        (Fault::Reply(400, "TokenRefreshRequired"), 2, "AWS_SESSION_TOKEN"),
+        (Fault::Reply(400, "KMS.DisabledException"), 2, "KMS key"),
+        (Fault::Reply(400, "AuthorizationHeaderMalformed"), 2, "AWS_REGION"),
+        (Fault::Reply(301, "PermanentRedirect"), 2, "AWS_REGION"),
+        (Fault::Reply(404, "NoSuchBucket"), 2, "bucket's name"),
+        (Fault::Page(413), 2, "size limit"),
+        (Fault::Reply(400, "XAmzContentSHA256Mismatch"), 0, "retrying"),
+        (Fault::Page(404), 0, "retrying"),
+    ] {
+        let mut fault = Some(fault);
+        let gateway = Gateway::start(&site.minio, move |head| fault.take_if(|_| head.starts_with("PUT")));
+        let output = site.exits("create", &gateway, code);
+        assert!(output.stderr.contains(advice), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "run by .ci/long backups"]
 fn backup_that_starts_during_an_outage_waits_for_its_end() {
     let Some(site) = Site::start() else { return };
     let port = Port::reserve().unwrap();

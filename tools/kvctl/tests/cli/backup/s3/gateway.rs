@@ -18,6 +18,8 @@ pub enum Fault {
     Refuse(Duration),
     /// Replies with this status and S3 error code.
     Reply(u16, &'static str),
+    /// Replies with this status and a page of the gateway's own.
+    Page(u16),
     /// Never replies.
     Hang,
     /// Forwards the request after this time.
@@ -85,6 +87,9 @@ fn serve(
         Some(Fault::Reply(status, code)) => {
             let document = format!("<Error><Code>{code}</Code><Message>{EXPLANATION}</Message></Error>");
             return write!(client, "HTTP/1.1 {status} Error\r\nconnection: close\r\n\r\n{document}");
+        }
+        Some(Fault::Page(status)) => {
+            return write!(client, "HTTP/1.1 {status} Error\r\nconnection: close\r\n\r\n<html>Sorry</html>");
         }
         Some(Fault::Hang) => return reader.read_to_end(&mut body).map(drop),
         Some(Fault::Delay(time)) => thread::sleep(time),
