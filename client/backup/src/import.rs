@@ -3,15 +3,17 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use futures_util::{StreamExt, stream};
 use ringkv::eventual::Resolve;
 use ringkv::internal::{ClientExt, Detail};
 use ringkv::{Bytes, Client, Error, Outcome, Part};
-use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
+use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, TTL_MS_MAX};
 
 use crate::Work;
+use crate::clock::Clock;
 use crate::line::{self, LINE_BYTES_MAX, Put};
 use crate::reporter::Reporter;
 use crate::restore::writer::{BATCH_BYTES, BATCH_KEYS, Writer, Written};
@@ -57,7 +59,8 @@ impl<'f> Lines<'f> {
 fn check_eventual(put: Put, resolve: Resolve) -> anyhow::Result<Put> {
     ensure!(put.key.len() <= EVENTUAL_KEY_BYTES_MAX, "{}", Detail::EventualKeySize { bytes: put.key.len() });
     ensure!(put.value.len() <= OBJECT_BYTES_MAX, "{}", Detail::EventualValueSize { bytes: put.value.len() });
-    ensure!(put.ttl.is_none() || resolve == Resolve::Lww, "the type {resolve} has no TTLs; remove `ttl_ms`");
+    let expires = put.ttl.is_some() || put.expires_ms.is_some();
+    ensure!(!expires || resolve == Resolve::Lww, "the type {resolve} has no TTLs; remove `ttl_ms` and `expires_ms`");
     ensure!(resolve != Resolve::Counter || number(&put.value).is_some(), "a counter must be a signed 64-bit number");
     Ok(put)
 }
@@ -67,7 +70,7 @@ fn number(value: &[u8]) -> Option<i64> {
 }
 
 /// Writes a line so that its repetition changes nothing.
-async fn write_line(writer: &Writer, Put { key, mut value, ttl }: Put) -> Result<Written, Error> {
+async fn write_line(writer: &Writer, Put { key, mut value, ttl, .. }: Put) -> Result<Written, Error> {
     if let Writer::Counter(_) = writer {
         value = Bytes::copy_from_slice(&i128::from(number(&value).unwrap_or(0)).to_le_bytes());
     }
@@ -81,6 +84,8 @@ pub struct Import {
     pub part: Option<Part>,
     /// The number of lines that have been written, without blank ones.
     pub written: usize,
+    /// The number of lines that were skipped, because their `expires_ms` had passed.
+    pub expired: usize,
     /// All lines up to this number have been written.
     pub last_line: u64,
     /// Whether any write may have taken effect.
@@ -99,6 +104,7 @@ impl Import {
         let keeps_all = matches!(writer, Writer::Siblings(_) | Writer::Set(_));
         let map = client.map().await?;
         let target = map.keyspace(name).with_context(|| format!("keyspace {name} has been dropped"))?;
+        let clock = Clock::new(client);
         let part = self.part.unwrap_or(Part::WHOLE);
         loop {
             let mut batch = HashMap::new();
@@ -120,8 +126,16 @@ impl Import {
                     break Ok(true);
                 }
             };
-            self.write_batch(&writer, batch.into_values()).await?;
-            self.written += puts;
+            let mut expired = 0;
+            for (_, put) in batch.values_mut() {
+                let Some(expires_ms) = put.expires_ms else { continue };
+                let left_ms = expires_ms.saturating_sub(clock.ms_at(Instant::now()).await?);
+                put.ttl = Some(Duration::from_millis(left_ms.min(TTL_MS_MAX)).min(put.ttl.unwrap_or(Duration::MAX)));
+                expired += usize::from(left_ms == 0);
+            }
+            self.write_batch(&writer, batch.into_values().filter(|(_, put)| put.ttl != Some(Duration::ZERO))).await?;
+            self.written += puts - expired;
+            self.expired += expired;
             self.last_line = last_line;
             if !has_more? {
                 return Ok(());

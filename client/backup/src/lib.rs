@@ -5,11 +5,13 @@
 //! - [`cluster`] reads a running cluster, and [`create`] writes its backup. [`restore`] loads a backup into a cluster,
 //!   [`verify`] checks one, and [`prune`] deletes old ones.
 //! - [`export`] takes the snapshot of an export, [`mod@line`] is its format, and [`import`] writes its lines.
+//!   Their expiries come from a [`clock`].
 //!
 //! No module reads this machine's date. All times are those of a cluster.
 //!
 //! No module prints. A command reports its warnings and its progress to the caller's [`Reporter`].
 
+pub mod clock;
 pub mod cluster;
 pub mod create;
 pub mod export;

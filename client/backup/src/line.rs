@@ -4,7 +4,7 @@ pub mod key;
 
 use std::borrow::Cow;
 use std::io::{self, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure};
 use base64::Engine;
@@ -14,6 +14,8 @@ use ringkv::internal::Detail;
 use ringkv::scan::Row;
 use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
+
+use crate::clock::Clock;
 
 /// The longest valid line without spaces, in bytes. JSON needs 6 bytes for a control character, and `key_text`
 /// less than twice that.
@@ -39,6 +41,9 @@ pub struct Line<'r> {
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
+    /// The cluster's time at which the TTL ends, Unix ms.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ms: Option<u64>,
 }
 
 /// The write that a valid line asks for.
@@ -46,6 +51,7 @@ pub(crate) struct Put {
     pub key: Bytes,
     pub value: Bytes,
     pub ttl: Option<Duration>,
+    pub expires_ms: Option<u64>,
 }
 
 impl<'r> Line<'r> {
@@ -65,12 +71,21 @@ impl<'r> Line<'r> {
             value_base64,
             version: None,
             ttl_ms: row.ttl.map(|ttl| ttl.as_millis() as u64),
+            expires_ms: None,
         }
     }
 
     /// Returns the line that `kvctl scan` and `kvctl watch` show. It also has the version, and the key's text form.
     pub fn detailed(row: &'r Row, keys_only: bool) -> Line<'r> {
         Line { version: Some(row.version), key_text: key::key_text_field(&row.key), ..Line::new(row, keys_only) }
+    }
+
+    /// Adds the time at which the TTL ends, so that an import cannot revive the key. The TTL counts from `read_at`.
+    pub async fn with_expiry(mut self, clock: &Clock, read_at: Instant) -> anyhow::Result<Line<'r>> {
+        if let Some(ttl_ms) = self.ttl_ms {
+            self.expires_ms = Some(clock.ms_at(read_at).await?.saturating_add(ttl_ms));
+        }
+        Ok(self)
     }
 
     /// Writes the JSON and a newline.
@@ -92,7 +107,7 @@ pub(crate) fn parse(text: &[u8]) -> anyhow::Result<Put> {
     ensure!((1..=KEY_BYTES_MAX).contains(&key.len()), "{}", Detail::KeySize { bytes: key.len() });
     ensure!(value.len() <= VALUE_BYTES_MAX, "{}", Detail::ValueSize { bytes: value.len() });
     ensure!(line.ttl_ms.is_none_or(|ms| (1..=TTL_MS_MAX).contains(&ms)), "`ttl_ms` must be 1 to {TTL_MS_MAX}");
-    Ok(Put { key, value, ttl: line.ttl_ms.map(Duration::from_millis) })
+    Ok(Put { key, value, ttl: line.ttl_ms.map(Duration::from_millis), expires_ms: line.expires_ms })
 }
 
 fn decode(field: &str, text: Option<Cow<'_, str>>, base64: Option<String>) -> anyhow::Result<Bytes> {

@@ -5,12 +5,14 @@ mod import;
 
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
+use std::time::Instant;
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use ringkv::scan::{Row, Scan, ScanToken};
 use ringkv::snapshot::Snapshot;
-use ringkv::{KeyRange, Part, ReadLevel};
+use ringkv::{Client, KeyRange, Part, ReadLevel};
+use ringkv_backup::clock::Clock;
 use ringkv_backup::export::require_snapshot;
 use ringkv_backup::line::Line;
 use ringkv_process::errln;
@@ -35,7 +37,7 @@ pub enum ScanCommand {
     ///
     /// Exit code: 0 even if no key matches, 2 if the arguments are invalid or the scan failed.
     Scan(ScanArgs),
-    /// Write keys with their values and TTLs as JSON lines, which `import` reads.
+    /// Write keys with their values and expiries as JSON lines, which `import` reads.
     ///
     /// A strong keyspace is read from a snapshot. If none can be taken, the command says so, and reads each shard at an
     /// instant of its own.
@@ -139,14 +141,27 @@ impl Bounds {
     }
 }
 
+/// What a scan needs to tell when its keys expire.
+struct RowTimes {
+    clock: Clock,
+    /// The TTLs of a snapshot count from its instant, and those of a live scan from the read of each page.
+    snapshot_at: Option<Instant>,
+}
+
+impl RowTimes {
+    /// With `has_snapshot`, the caller must just have taken that.
+    fn new(client: &Client, has_snapshot: bool) -> RowTimes {
+        RowTimes { clock: Clock::new(client), snapshot_at: has_snapshot.then(Instant::now) }
+    }
+}
+
 impl RangeArgs {
-    async fn start_scan(&self) -> anyhow::Result<Scan> {
-        let scan = ringkv::internal::scan_any_mode(&self.target.connect().await?, self.bounds.range()).await?;
-        Ok(self.configure(scan))
+    async fn start_scan(&self, client: &Client) -> anyhow::Result<Scan> {
+        Ok(self.configure(ringkv::internal::scan_any_mode(client, self.bounds.range()).await?))
     }
 
-    async fn require_snapshot(&self) -> anyhow::Result<Snapshot> {
-        require_snapshot(&self.target.connect().await?, self.target.name()?, self.part).await
+    async fn require_snapshot(&self, client: &Client) -> anyhow::Result<Snapshot> {
+        require_snapshot(client, self.target.name()?, self.part).await
     }
 
     fn configure(&self, scan: Scan) -> Scan {
@@ -157,21 +172,23 @@ impl RangeArgs {
 }
 
 async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
+    let client = &args.range.target.connect().await?;
     let printed = if args.snapshot {
-        let snapshot = args.range.require_snapshot().await?;
-        let printed = print_rows(&args, args.range.configure(snapshot.scan(args.range.bounds.range()))).await;
+        let snapshot = args.range.require_snapshot(client).await?;
+        let printed = print_rows(&args, client, args.range.configure(snapshot.scan(args.range.bounds.range()))).await;
         snapshot.release().await?;
         printed
     } else {
-        print_rows(&args, args.range.start_scan().await?).await
+        print_rows(&args, client, args.range.start_scan(client).await?).await
     };
     exit_unless_written(printed?);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the rows of `scan`. The inner error is that of standard output.
-async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()>> {
+async fn print_rows(args: &ScanArgs, client: &Client, scan: Scan) -> anyhow::Result<io::Result<()>> {
     let is_json = args.range.target.cluster.json;
+    let times = RowTimes::new(client, args.snapshot);
     let mut token = args.resume.clone();
     let mut scan = scan.limit(args.limit.unwrap_or(u64::MAX));
     if args.keys_only || args.count {
@@ -192,8 +209,18 @@ async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()
             ended => break ended,
         };
         if !args.count {
-            let written = page.rows.iter().try_for_each(|row| write_row(row, args.keys_only, is_json, &mut out));
-            if let Err(error) = written.and_then(|()| out.flush()) {
+            let read_at = times.snapshot_at.unwrap_or_else(Instant::now);
+            for row in &page.rows {
+                let written = if is_json {
+                    Line::detailed(row, args.keys_only).with_expiry(&times.clock, read_at).await?.write(&mut out)
+                } else {
+                    write_row(row, args.keys_only, &mut out)
+                };
+                if written.is_err() {
+                    return Ok(written);
+                }
+            }
+            if let Err(error) = out.flush() {
                 return Ok(Err(error));
             }
         }
@@ -216,10 +243,7 @@ async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()
     Ok(Ok(()))
 }
 
-fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) -> io::Result<()> {
-    if is_json {
-        return Line::detailed(row, keys_only).write(out);
-    }
+fn write_row(row: &Row, keys_only: bool, out: &mut impl Write) -> io::Result<()> {
     out.write_all(key_word(&row.key).as_bytes())?;
     if !keys_only {
         out.write_all(b"\t")?;

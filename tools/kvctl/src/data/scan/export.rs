@@ -3,6 +3,7 @@
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Instant;
 
 use anyhow::Context;
 use bytesize::ByteSize;
@@ -17,7 +18,7 @@ use ringkv_files::{Output, Replacement};
 use ringkv_process::errln;
 use serde_json::json;
 
-use super::{RangeArgs, progress_bar};
+use super::{RangeArgs, RowTimes, progress_bar};
 use crate::backup::TerminalReporter;
 use crate::output::{count, print_result};
 
@@ -46,22 +47,23 @@ struct Totals {
 
 pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
     let range = &args.range;
+    let client = &range.target.connect().await?;
     let pinned = match args.live || range.level != ReadLevel::default() {
         true => None,
-        false if args.require_snapshot => Some((range.require_snapshot().await?, Level::Snapshot)),
-        false => {
-            let client = range.target.connect().await?;
-            pin(&client, range.target.name()?, range.part, &TerminalReporter::without_bar()).await?
-        }
+        false if args.require_snapshot => Some((range.require_snapshot(client).await?, Level::Snapshot)),
+        false => pin(client, range.target.name()?, range.part, &TerminalReporter::without_bar()).await?,
     };
-    let Some((snapshot, level)) = pinned else { return write(&args, range.start_scan().await?, Level::Scan).await };
+    let times = &RowTimes::new(client, pinned.is_some());
+    let Some((snapshot, level)) = pinned else {
+        return write(&args, range.start_scan(client).await?, times, Level::Scan).await;
+    };
     let scan = snapshot.scan(range.bounds.range());
-    let written = write(&args, range.configure(scan), level).await;
+    let written = write(&args, range.configure(scan), times, level).await;
     let _ends_with_its_lease = snapshot.release().await;
     written
 }
 
-async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<ExitCode> {
+async fn write(args: &ExportArgs, scan: Scan, times: &RowTimes, level: Level) -> anyhow::Result<ExitCode> {
     let cluster = &args.range.target.cluster;
     let is_stdout = args.file == Path::new("-");
     let name = if is_stdout { "standard output".to_owned() } else { args.file.display().to_string() };
@@ -73,9 +75,9 @@ async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<Ex
         false => progress_bar(None, "{spinner} exported {msg}, {bytes} ({bytes_per_sec})"),
     };
     let exported = match output {
-        None => export(scan, io::stdout(), bar).await,
-        Some(Output::Stream(stream)) => export(scan, stream, bar).await,
-        Some(Output::File(replacement)) => replace_file(scan, replacement, bar).await,
+        None => export(scan, times, io::stdout(), bar).await,
+        Some(Output::Stream(stream)) => export(scan, times, stream, bar).await,
+        Some(Output::File(replacement)) => replace_file(scan, times, replacement, bar).await,
     };
     let Totals { keys, bytes } = exported.with_context(|| format!("cannot complete the export to {name}"))?;
     let json = json!({ "keys": keys, "bytes": bytes, "level": level });
@@ -91,21 +93,27 @@ async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<Ex
 }
 
 /// Completes `replacement`, or deletes it after an error or Ctrl-C, so that the file never holds an incomplete export.
-async fn replace_file(scan: Scan, replacement: Replacement, bar: ProgressBar) -> anyhow::Result<Totals> {
+async fn replace_file(
+    scan: Scan,
+    times: &RowTimes,
+    replacement: Replacement,
+    bar: ProgressBar,
+) -> anyhow::Result<Totals> {
     let totals = tokio::select! {
-        exported = export(scan, replacement.file(), bar) => exported?,
+        exported = export(scan, times, replacement.file(), bar) => exported?,
         Ok(()) = tokio::signal::ctrl_c() => return Err(crate::manage::wait::interrupted()),
     };
     replacement.finish()?;
     Ok(totals)
 }
 
-async fn export(mut scan: Scan, out: impl Write, bar: ProgressBar) -> anyhow::Result<Totals> {
+async fn export(mut scan: Scan, times: &RowTimes, out: impl Write, bar: ProgressBar) -> anyhow::Result<Totals> {
     let mut out = BufWriter::with_capacity(256 << 10, out);
     let mut totals = Totals { keys: 0, bytes: 0 };
     while let Some(page) = scan.next_page().await? {
+        let read_at = times.snapshot_at.unwrap_or_else(Instant::now);
         for row in &page.rows {
-            Line::new(row, false).write(&mut out)?;
+            Line::new(row, false).with_expiry(&times.clock, read_at).await?.write(&mut out)?;
             totals.bytes += (row.key.len() + row.value.len()) as u64;
         }
         totals.keys += page.key_count();

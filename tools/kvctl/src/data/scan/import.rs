@@ -22,6 +22,8 @@ use crate::output::{count, print_result};
 pub const HELP: &str = r#"Each line is an object such as {"key":"a","value":"b","ttl_ms":60000}. Binary data goes into key_base64 or
 value_base64, and ttl_ms is optional. If a key has several lines, the last one wins. Siblings and sets get them all.
 
+A key with expires_ms, a Unix time in ms, expires by then. Its line is skipped if the cluster's time is past that.
+
 A file is checked completely before the first write. A pipe is written up to its first bad line.
 
 Exit codes:
@@ -56,8 +58,9 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     match import.write_all(&client, args.target.name()?, lines(&file, resolve, "importing", bytes)).await {
         Ok(()) => {
             let noun = if matches!(resolve, Some(Resolve::Siblings | Resolve::Set)) { "value" } else { "key" };
-            let text = format!("imported {}", count(import.written, noun));
-            print_result(&args.target.cluster, json!({ "keys": import.written }), text);
+            let mut text = format!("imported {}", count(import.written, noun));
+            text.extend((import.expired > 0).then(|| format!("; {} had expired", count(import.expired, "key"))));
+            print_result(&args.target.cluster, json!({ "keys": import.written, "expired_keys": import.expired }), text);
             Ok(ExitCode::SUCCESS)
         }
         Err(error) if import.may_have_written => {

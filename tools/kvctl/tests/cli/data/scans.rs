@@ -56,6 +56,7 @@ fn import_and_export(cluster: &Cluster) {
     cluster.ok(&format!("import --keyspace copy {} --timeout-ms 60000", output.display()));
 
     let mut copied = json_lines(&cluster.ok("export --keyspace copy"));
+    assert!(copied.last_mut().unwrap().as_object_mut().unwrap().remove("expires_ms").is_some());
     let ttl_ms = std::mem::replace(&mut copied.last_mut().unwrap()["ttl_ms"], json!(3_600_000));
     assert!((1..=3_600_000).contains(&ttl_ms.as_u64().unwrap()) && copied == all, "{ttl_ms}");
     cluster.fails(&format!("export --start b --end a {}", output.display()), 2, &["range"]);
