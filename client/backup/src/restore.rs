@@ -4,10 +4,12 @@
 //! has a checkpoint for each slice. A restore writes only to a keyspace that is empty, or whose ID it has recorded
 //! there. Several parts may prepare the cluster at the same time, so each such step can be repeated.
 
+mod choice;
 mod commands;
 mod layout;
 mod parts;
 mod slice;
+mod versions;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
@@ -38,11 +40,13 @@ use commands::{create_plain, create_token, drop_keyspace, raise_versions};
 use layout::Layout;
 use parts::Finished;
 pub use parts::Missing;
-use slice::SliceLoader;
+use slice::{Keys, SliceLoader};
 use writer::Writer;
 
 /// The key in the progress keyspace whose value is the arguments that select the restored data.
 const SOURCE_KEY: &str = "backup";
+/// The value of a [claim](Restore::claim_key) whose keyspace may repeat versions.
+const LOW_VERSIONS: &str = "low versions";
 /// The key of the lock of a whole restore. That of a part has the part's number after it.
 const LOCK_KEY: &str = "lock";
 /// A restore that was killed delays the next one by this time.
@@ -75,6 +79,15 @@ impl Scope {
             Scope::Cluster { .. } => PROGRESS.to_owned(),
             Scope::Keyspace { target, .. } => format!("{PROGRESS}.{target}"),
         }
+    }
+
+    /// Returns `manifest` without the keyspaces that are not restored.
+    fn select(&self, mut manifest: Manifest) -> Manifest {
+        if let Scope::Keyspace { name, .. } = self {
+            manifest.retain_keyspaces(|keyspace| keyspace.name == *name);
+            manifest.half_restored.retain(|other| other == name);
+        }
+        manifest
     }
 
     /// Checks the target's name, and the credential's grants.
@@ -117,13 +130,16 @@ pub struct Totals {
     pub lost: u64,
     /// The keyspaces that are outside the pool which they shared, or are eventual and have fewer shards than before.
     pub misplaced: Vec<String>,
+    /// The keyspaces whose versions and fencing tokens may be below those that they had.
+    pub low_versions: Vec<String>,
 }
 
 /// The options of a restore.
 pub struct RestoreOptions {
     /// The backup. The default is that of an unfinished restore, or else the newest.
     pub backup: Option<BackupId>,
-    /// Whether the user has named that backup by its ID, which accepts a half-restored keyspace in it.
+    /// Whether the user has named that backup by its ID. Otherwise a degraded one gives way to an older, complete one,
+    /// and a half-restored keyspace is refused.
     pub is_named: bool,
     /// The keyspaces to load.
     pub scope: Scope,
@@ -165,17 +181,25 @@ impl Restore {
         let RestoreOptions { backup, is_named, scope, part, is_partial } = options;
         scope.check(&cluster)?;
         let unfinished = scope.unfinished_backup(&cluster).await?;
-        let (id, mut manifest) = repository.find(backup.or(unfinished)).await?;
+        let (mut id, mut manifest) = repository.find(backup.or(unfinished)).await?;
+        let is_accepted = is_named || is_partial || unfinished == Some(id);
+        if !is_accepted && let Some(complete) = choice::complete_instead(&repository, (id, &manifest), &scope).await? {
+            jobs.reporter.warn(&format!(
+                "backup {id} is degraded, so the older, complete backup {} is restored; `--backup {id}` selects the \
+                 newer one",
+                complete.0
+            ));
+            (id, manifest) = complete;
+        }
         let layout = Layout::of(&manifest);
         match &scope {
             Scope::Keyspace { name, target } => {
                 let all = names(manifest.keyspaces.iter().map(|keyspace| &keyspace.name));
-                manifest.retain_keyspaces(|keyspace| keyspace.name == *name);
+                manifest = scope.select(manifest);
                 let missing = format!(
                     "backup {id} has no keyspace {name:?}, but only: {all}; select an earlier one with --at or --backup"
                 );
                 manifest.keyspaces.first_mut().ok_or_else(|| refused(missing))?.name = target.clone();
-                manifest.half_restored.retain(|other| other == name);
                 // A limit belongs to a name, and only the cluster's administrator may set it.
                 let keeps_limit = name == target && cluster.require(Right::Admin, None).is_ok();
                 manifest.size_limits.retain(|other, _| keeps_limit && other == name);
@@ -200,7 +224,6 @@ impl Restore {
         restore.check_target().await?;
         restore.verified = verify(&restore.repository, &restore.manifest, part, &restore.jobs).await?;
         let lost = &restore.verified.lost;
-        // An older backup never takes the place of this one unasked, because it lacks newer writes.
         if let Some(first) = lost.first().filter(|_| !is_partial) {
             return Err(refused(format!(
                 "backup {id} has {}, the first in keyspace {}; restore the other slices with --partial, or pass \
@@ -416,14 +439,16 @@ impl Restore {
         repeat(timeout, Duration::from_millis(100), poll, |&is_done| is_done).await
     }
 
-    /// For a whole cluster, this first gives it new shards, whose versions are above those of the old cluster.
+    /// This first makes sure that the new shards of the restore get versions above the old ones.
     async fn create_progress_keyspace(&mut self, name: &str) -> anyhow::Result<()> {
         if let Scope::Cluster { .. } = self.scope {
             if let Some(empty) = self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).cloned() {
                 self.apply_unless(drop_keyspace(&empty), |map| map.is_dropped(empty.id)).await?;
             }
-            let raise = raise_versions(&self.manifest, self.cluster.clock.now_ms());
+            let raise = raise_versions(&self.manifest, self.cluster.clock.now_ms(), None);
             self.apply_unless(raise, |map| map.keyspace(name).is_some()).await?;
+        } else {
+            self.raise_versions_of_new_pool().await?;
         }
         self.apply(create_plain(name)).await
     }
@@ -458,12 +483,6 @@ impl Restore {
     }
 
     async fn restore_settings(&mut self) -> anyhow::Result<()> {
-        // The recording starts after the data, so that the change log holds no second copy of it.
-        for Settings { name, watch_ms, .. } in self.manifest.keyspaces.clone() {
-            if watch_ms.is_some() {
-                self.apply(Command::WatchKeyspace { name, retention_ms: watch_ms }).await?;
-            }
-        }
         // The limits follow the data, because a keyspace may have been above its limit. The new cluster's own remain.
         for (name, bytes) in self.manifest.size_limits.clone() {
             if !self.cluster.admin.map.size_limits.bytes.contains_key(&name) {
@@ -511,7 +530,7 @@ impl Restore {
             let create = self.layout.create(settings, &self.manifest.keyspaces, map);
             self.apply_unless(create, |map| map.keyspace(name).is_some()).await?;
         }
-        let info = self.cluster.admin.map.keyspace(name).context("another client has dropped it")?;
+        let info = &self.cluster.admin.map.keyspace(name).context("another client has dropped it")?.clone();
         self.check_keyspace(info, settings, Some(progress)).await?;
         let is_misplaced = self.layout.report_losses(settings, info, &self.cluster.admin.map, &*self.jobs.reporter);
         // No application relies on the pool of a copy.
@@ -519,14 +538,21 @@ impl Restore {
         if is_misplaced && !is_copy {
             totals.misplaced.push(name.clone());
         }
-        progress.put(self.claim_key(info), name.clone()).await?;
+        let client = self.client_of(info).await?;
+        // The claim keeps the result, because the restore's own writes move the logs apart again.
+        let has_low_versions = match progress.get(self.claim_key(info)).await? {
+            Some(claim) => claim.value == LOW_VERSIONS,
+            None => !is_copy && !self.raise_versions_of(settings, info, &client).await?,
+        };
+        progress.put(self.claim_key(info), if has_low_versions { LOW_VERSIONS } else { "" }).await?;
+        totals.low_versions.extend(has_low_versions.then(|| name.clone()));
         // A write of a killed run may have reached any single owner.
-        let writer = Writer::new(self.client_of(info).await?, name, true).await?;
+        let writer = Writer::new(client.clone(), name, true).await?;
         let all = self.manifest.units.iter().filter_map(|unit| Some((unit, unit.slice(settings.id)?)));
         let numbered = all.filter(|(_, slice)| slice.content.keys > 0).enumerate();
         let lost = BTreeSet::from_iter(self.verified.lost.iter().filter(|it| it.keyspace == *name).map(|it| &it.shard));
         let own = numbered.filter(|(_, (unit, _))| self.includes(unit) && !lost.contains(&unit.shard.to_string()));
-        let slices: Vec<(usize, &Slice)> = own.map(|(number, (_, slice))| (number, slice)).collect();
+        let slices: Vec<(usize, Slice)> = own.map(|(number, (_, slice))| (number, slice.clone())).collect();
         let loader = Arc::new(SliceLoader {
             repository: self.repository.clone(),
             writes_max: writer.writes_max().div_ceil(self.jobs.limit.min(slices.len()).max(1)),
@@ -538,12 +564,30 @@ impl Restore {
             expired: totals.expired.into(),
             omitted: totals.omitted.into(),
         });
-        let load = |(number, slice): (usize, &Slice)| {
-            loader.clone().load(slice.clone(), format!("slice/{name}/{}/{number}", self.target_name(info)))
-        };
-        self.jobs.run(slices.into_iter().map(load)).await?;
+        let prefix = format!("slice/{name}/{}", self.target_name(info));
+        // Only a recorded write gets an expiry event. The other keys come first, so that they are not stored twice.
+        let passes = if settings.watch_ms.is_some() { &[Keys::Lasting, Keys::Expiring][..] } else { &[Keys::All] };
+        for &keys in passes {
+            if keys == Keys::Expiring {
+                self.start_recording(settings, &client).await?;
+            }
+            let load = |(number, slice): (usize, Slice)| {
+                loader.clone().load(slice, keys, format!("{prefix}/{number}{}", keys.suffix()))
+            };
+            self.jobs.run(slices.iter().cloned().map(load)).await?;
+        }
         [totals.expired, totals.omitted] = [&loader.expired, &loader.omitted].map(|it| it.load(Ordering::Relaxed));
         Ok(info.id.0)
+    }
+
+    /// Gives the keyspace of `client` the watch retention of `settings`, and waits until all shards record its changes.
+    async fn start_recording(&mut self, settings: &Settings, client: &Client) -> anyhow::Result<()> {
+        self.apply(Command::WatchKeyspace { name: settings.name.clone(), retention_ms: settings.watch_ms }).await?;
+        let watch = async || {
+            client.refresh_map().await?;
+            client.watch(KeyRange::all()).await.map(drop)
+        };
+        Ok(repeat(SETTLE_TIMEOUT, Duration::from_millis(100), watch, Result::is_ok).await?)
     }
 
     /// Names the keyspace `info` in the keys of the progress keyspace. A keyspace ID is never reused. A recovery may

@@ -231,13 +231,13 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     bar.suspend(|| warn(&restore.manifest));
     if selection.at.is_some() {
         let time = state_time(restore.id, &restore.manifest);
-        bar.suspend(|| errln!("kvctl: the newest backup before that time has no write from after {time}"));
+        bar.suspend(|| errln!("kvctl: the chosen backup has no write from after {time}"));
     }
     let restored = restore.run().await;
     let id = restore.id;
     let manifest = &restore.manifest;
     bar.finish_and_clear();
-    let Totals { missing, expired, omitted, misplaced, lost } = match restored {
+    let Totals { missing, expired, omitted, misplaced, low_versions, lost } = match restored {
         Ok(totals) => totals,
         // Such a refusal precedes the first write, and the same command would meet it again.
         Err(error) if error.is::<Conflict>() => return Err(error),
@@ -262,6 +262,7 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     json["expired_keys"] = json!(expired);
     json["omitted_values"] = json!(omitted);
     json["misplaced_keyspaces"] = json!(misplaced);
+    json["low_version_keyspaces"] = json!(low_versions);
     json["lost_slices"] = json!(lost);
     json["lost"] = json!(restore.verified.lost);
     if restore.verified.check().is_err() {
@@ -274,10 +275,18 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     }
     text.extend(restore.verified.lost.iter().map(|it| format!("\n  shard {} of keyspace {}", it.shard, it.keyspace)));
     print_result(args, json, text);
+    for name in &low_versions {
+        errln!(
+            "kvctl: the versions and fencing tokens of keyspace {name} may be below its earlier ones, because the logs \
+             of its pool are too far behind. If a resource checks them, stop the old lock holders, and then reset the \
+             highest token that it has seen"
+        );
+    }
     Ok(ExitCode::from(match (omitted.max(lost), missing.count) {
         (_, 1..) => EXIT_PARTS_MISSING,
         (1.., _) => EXIT_DIFFERENT,
-        _ if !misplaced.is_empty() => EXIT_DIFFERENT,
+        _ if !misplaced.is_empty() || !low_versions.is_empty() => EXIT_DIFFERENT,
+        _ if manifest.is_degraded() => EXIT_UNDERREPLICATED,
         _ => 0,
     }))
 }

@@ -156,6 +156,10 @@ pub enum Command {
     RaiseVersions {
         /// 1 to 2^52. The map keeps its own first index if that is higher.
         first_index: u64,
+        /// If set, the cluster may have keyspaces, and only later pools are affected. The command is then refused
+        /// unless this is the ID of the next keyspace, so that the sender knows all keyspaces.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        next_keyspace: Option<KeyspaceId>,
     },
     /// Records that a complete backup has ended now. Refused within a minute of the recorded time.
     RecordBackup,

@@ -103,7 +103,7 @@ fn eventual_commands() -> Vec<(Command, &'static str)> {
         (Command::ForceRemove(NodeId(2)), r#"{"force_remove":2}"#),
         (Command::RecordRestore(Default::default()), r#"{"record_restore":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0]}"#),
         (Command::RecordBackup, r#""record_backup""#),
-        (Command::RaiseVersions { first_index: 7 }, r#"{"raise_versions":{"first_index":7}}"#),
+        (Command::RaiseVersions { first_index: 7, next_keyspace: None }, r#"{"raise_versions":{"first_index":7}}"#),
         (Command::LeaseRestart { holder: 7, ttl_ms: 9 }, r#"{"lease_restart":{"holder":7,"ttl_ms":9}}"#),
         (Command::AcceptClock { step_ms: -5 }, r#"{"accept_clock":{"step_ms":-5}}"#),
         (Command::Repair, r#""repair""#),

@@ -1,6 +1,7 @@
 //! The admin commands of a restore, as pure functions of the backup and the target cluster.
 
 use ringkv_wire::access::TokenInfo;
+use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::TTL_MS_MAX;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
@@ -14,9 +15,10 @@ use crate::reporter::Reporter;
 ///
 /// A log starts at 0 or at the time of an earlier restore or recovery, and grows by less than 1 entry per µs. The other
 /// two terms matter only if the new cluster's clocks are behind.
-pub fn raise_versions(manifest: &Manifest, now_ms: u64) -> Command {
+pub fn raise_versions(manifest: &Manifest, now_ms: u64, next_keyspace: Option<KeyspaceId>) -> Command {
     let saved = manifest.slices().map(|slice| version::index_of(slice.content.version_max) + 1);
-    Command::RaiseVersions { first_index: saved.fold(now_ms.max(manifest.started_ms).saturating_mul(1000), u64::max) }
+    let first_index = saved.fold(now_ms.max(manifest.started_ms).saturating_mul(1000), u64::max);
+    Command::RaiseVersions { first_index, next_keyspace }
 }
 
 /// Returns the command that creates `token`, unless it has expired or one of the `present` tokens takes its place.

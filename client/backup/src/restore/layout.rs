@@ -35,7 +35,7 @@ impl Layout {
     }
 
     /// Returns another keyspace of `map` with which `old` could run transactions.
-    fn neighbor<'m>(&self, old: &Settings, map: &'m ClusterMap) -> Option<&'m KeyspaceInfo> {
+    pub fn neighbor<'m>(&self, old: &Settings, map: &'m ClusterMap) -> Option<&'m KeyspaceInfo> {
         let mut others = map.keyspaces.iter().filter(|it| it.name != old.name && it.eventual.is_none());
         let in_old_pool = others.clone().find(|it| it.pool == old.pool && self.cluster == map.cluster.to_string());
         // Format 1 has no pool IDs, so only the replica counts tell its pools apart.

@@ -27,6 +27,30 @@ const WARNINGS_MAX: u64 = 100;
 /// The attempts of a write. Each ends with the lock's TTL, which is too short for a store that throttles writes.
 const ATTEMPTS_MAX: u32 = 6;
 
+/// The keys of a slice that one pass over it writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    All,
+    /// The keys without a TTL.
+    Lasting,
+    Expiring,
+}
+
+impl Keys {
+    /// Returns the end of the pass's checkpoint key.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Keys::All => "",
+            Keys::Lasting => "/lasting",
+            Keys::Expiring => "/expiring",
+        }
+    }
+
+    fn contain(self, record: &Record) -> bool {
+        self == Keys::All || (self == Keys::Expiring) == (record.expiry_ms != 0)
+    }
+}
+
 /// The state that the slices of one keyspace share.
 pub struct SliceLoader {
     pub repository: Repository,
@@ -43,8 +67,8 @@ pub struct SliceLoader {
 }
 
 impl SliceLoader {
-    /// Writes the records of `slice` that come after its `checkpoint`.
-    pub async fn load(self: Arc<Self>, slice: Slice, checkpoint: String) -> anyhow::Result<()> {
+    /// Writes those `keys` of `slice` that come after its `checkpoint`.
+    pub async fn load(self: Arc<Self>, slice: Slice, keys: Keys, checkpoint: String) -> anyhow::Result<()> {
         let state = self.progress.get(checkpoint.clone()).await?;
         // The condition keeps a run that has lost the lock from moving the checkpoint back.
         let save =
@@ -53,7 +77,7 @@ impl SliceLoader {
         // An earlier run may have written any part of the batch after its checkpoint.
         let (written, mut may_repeat) = match state.map(|found| found.value) {
             Some(state) if state == DONE => {
-                self.reporter.advance(slice.content.keys);
+                self.reporter.advance(if keys == Keys::Expiring { 0 } else { slice.content.keys });
                 return Ok(());
             }
             Some(state) => (state.slice(state.len().min(1)..), true),
@@ -66,6 +90,9 @@ impl SliceLoader {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(record) = records.next().await? {
+            if !keys.contain(&record) {
+                continue;
+            }
             if record.key <= written {
                 self.reporter.advance(1);
                 continue;

@@ -19,10 +19,10 @@ Exit codes:
   2  invalid arguments, or the cluster or the location failed; earlier backups are unchanged
   3  the restore stopped halfway; run it again to resume
   4  the restore has left out slices (--partial) or values that exceed the limits of their eventual key, or could not
-     give a keyspace its pool or its shards; or `create` or `prune` has done its work, but has found that earlier
-     backups are damaged or differ from the cluster
+     give a keyspace its pool, its shards or higher versions; or `create` or `prune` has done its work, but has found
+     that earlier backups are damaged or differ from the cluster
   7  this part of the restore has finished, but other parts are missing
-  8  the backup is written, but is degraded: it may lack shards or writes, or hold a part of a transaction
+  8  the backup is written or restored, but is degraded: it may lack shards or writes, or hold a part of a transaction
   9  the credential lacks a grant";
 
 /// The subcommands of `kvctl backup`.
@@ -46,6 +46,8 @@ pub enum BackupCommand {
     ///
     /// The command never overwrites data. Run it again to resume it, and let the applications use the restored
     /// keyspaces only after it has ended. Keys get new versions.
+    ///
+    /// Without --backup or --partial, a degraded backup gives way to the newest complete one before it.
     #[command(after_long_help = HELP)]
     Restore(RestoreArgs),
     /// Delete old backups, and the data that no other backup needs. A backup may run at the same time.

@@ -5,6 +5,7 @@ mod change_log;
 mod consistency;
 mod damage;
 mod failover;
+mod fidelity;
 mod layout;
 mod location;
 #[cfg(feature = "s3")]

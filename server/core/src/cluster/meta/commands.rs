@@ -138,9 +138,9 @@ pub(super) fn apply(
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
         Command::LimitKeyspace { name, bytes } => keyspaces::limits::set(map, name, *bytes),
         Command::DropKeyspace { name, id } => keyspaces::drop(map, name, *id),
-        Command::RaiseVersions { first_index } => {
+        Command::RaiseVersions { first_index, next_keyspace } => {
             let availability = Availability::new(map, health, reports);
-            keyspaces::raise_versions(map, *first_index, &availability)
+            keyspaces::raise_versions(map, *first_index, *next_keyspace, &availability)
         }
         Command::RecordBackup => record_backup(map, wall_ms),
         Command::RecordRestore(source) => Ok(record_restore(map, *source)),

@@ -18,7 +18,7 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count, default_shard_bits};
 use ringkv_wire::ring::topology::{
     ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, REPLICAS_DEFAULT, ReplicaInfo,
-    ShardInfo, ShardState, WatchSetting,
+    ReplicaRole, ShardInfo, ShardState, WatchSetting,
 };
 use ringkv_wire::version::FIRST_INDEX_MAX;
 
@@ -198,14 +198,27 @@ fn place_pool(map: &mut ClusterMap, pool: PoolInfo, availability: &Availability<
     Ok(())
 }
 
-/// Starts all strong shards anew, with logs that begin after `first_index`. After a refusal, discard `map`.
+/// Starts all strong shards anew, with logs that begin after `first_index`. With `next_keyspace`, only the shards of
+/// later pools get such logs. After a refusal, discard `map`.
 pub(super) fn raise_versions(
     map: &mut ClusterMap,
     first_index: u64,
+    next_keyspace: Option<KeyspaceId>,
     availability: &Availability<'_>,
 ) -> Result<String, Refusal> {
     if !(1..=FIRST_INDEX_MAX).contains(&first_index) {
         return refuse(format!("the first log index must be 1 to 2^52, not {first_index}; check the clock"));
+    }
+    if let Some(next_keyspace) = next_keyspace {
+        // All founders of a shard must install the same first index, and a survivor must jump only once.
+        let is_starting = |shard: &ShardInfo| {
+            shard.state == ShardState::New || shard.replicas.iter().any(|it| it.role == ReplicaRole::Survivor)
+        };
+        if next_keyspace != map.next_keyspace || map.shards.iter().any(is_starting) {
+            return refuse("a keyspace is being created or recovered; repeat the command");
+        }
+        map.first_index = map.first_index.max(first_index);
+        return Ok(format!("the logs of new pools now begin after index {}", map.first_index));
     }
     if let Some(KeyspaceInfo { name, .. }) = map.keyspaces.first() {
         return refuse(format!("versions can be raised only in a cluster without keyspaces, but {name:?} exists"));

@@ -4,7 +4,7 @@ use crate::meta::model::{Model, profile};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::NodeProfile;
+use ringkv_wire::ring::topology::{NodeProfile, ShardState};
 use std::collections::BTreeMap;
 
 pub fn create(name: &str, replicas: Option<u8>, shards: Option<u32>) -> Command {
@@ -158,7 +158,7 @@ fn paused_cluster_starts_no_move() {
 #[test]
 fn raising_versions_replaces_the_shards_only_of_a_cluster_without_keyspaces() {
     let mut model = Model::new(3, 1, 4);
-    let raise = |first_index| Command::RaiseVersions { first_index };
+    let raise = |first_index| Command::RaiseVersions { first_index, next_keyspace: None };
     model.run(5);
     assert!(matches!(model.command(raise(900)), AdminReply::Refused(reason) if reason.contains("default")));
     model.apply(Command::DropKeyspace { name: "default".into(), id: None });
@@ -171,6 +171,23 @@ fn raising_versions_replaces_the_shards_only_of_a_cluster_without_keyspaces() {
     assert!(model.map.shards[1..].iter().flat_map(|shard| &shard.replicas).all(|replica| replica.id.0 > before.epoch));
     model.apply(raise(7));
     assert_eq!(model.map.first_index, 900);
+}
+
+#[test]
+fn versions_of_later_pools_are_raised_only_while_no_shard_starts() {
+    let mut model = Model::new(3, 1, 4);
+    model.holds_founders = true;
+    model.apply(create("single", Some(1), Some(4)));
+    let next = model.map.next_keyspace;
+    let raise = |next_keyspace| Command::RaiseVersions { first_index: 900, next_keyspace: Some(next_keyspace) };
+    assert!(matches!(model.command(raise(next)), AdminReply::Refused(_)));
+    assert!(model.map.shards.iter().any(|shard| shard.state == ShardState::New));
+    model.holds_founders = false;
+    model.run(5);
+    assert!(matches!(model.command(raise(model.map.keyspaces[0].id)), AdminReply::Refused(_)));
+    let before = model.map.clone();
+    model.apply(raise(next));
+    assert_eq!((model.map.first_index, &model.map.shards), (900, &before.shards));
 }
 
 #[test]

@@ -305,7 +305,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::CreateKeyspace { name: "new".into(), routing, replicas, shards: Some(3), watch_ms, eventual },
         Command::LimitKeyspace { name: orders(), bytes: None },
         Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),
-        Command::RaiseVersions { first_index: 1 << 40 },
+        Command::RaiseVersions { first_index: 1 << 40, next_keyspace: None },
         Command::RecordRestore(Default::default()),
         Command::Compact,
         Command::Repair,

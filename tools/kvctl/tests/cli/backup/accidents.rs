@@ -119,9 +119,9 @@ fn half_restored_keyspace_is_reported_and_displaces_no_backup() {
     assert_eq!(location.json(&cluster, "prune --keep 1")["kept"][0], good);
     assert!(cluster.run("status").stdout.contains("restore of keyspace default is unfinished"));
     assert_eq!(cluster.run("doctor --json").json()["checks"]["backup"], "warning");
-    cluster.fails(&format!("{restore} --as copy"), 1, &["only a part of keyspace default"]);
-    cluster.fails(&format!("{restore} --as copy --at 2999-01-01T00:00:00Z"), 1, &["only a part of keyspace default"]);
-    cluster.fails(&format!("{restore} --as copy --backup {partial}"), 0, &["only a part of keyspace default"]);
+    assert_eq!(cluster.json(&format!("{restore} --as complete"))["id"], good);
+    cluster.fails(&format!("{restore} --as copy --partial"), 1, &["only a part of keyspace default"]);
+    cluster.fails(&format!("{restore} --as copy --backup {partial}"), 8, &["only a part of keyspace default"]);
     cluster.fails(&format!("{restore} --backup {partial}"), 1, &[&format!("{good} --keyspace default --as default")]);
     cluster.ok(&restore);
     assert_eq!(["get a", "get b"].map(|line| cluster.ok(line)), ["old", "new"]);

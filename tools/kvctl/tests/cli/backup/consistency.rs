@@ -62,7 +62,10 @@ fn check(rows: impl Iterator<Item = [String; 2]>, level: &Value, acknowledged: i
 
 /// Restores the newest backup into `target`, checks it, and returns its level.
 fn restore_and_check(location: &Location, target: &Cluster, acknowledged: i64) -> Value {
-    let level = location.json(target, "restore --keyspace default --as restored")["level"].clone();
+    let backups = location.json(target, "list")["backups"].take();
+    let newest = backups.as_array().unwrap().iter().rfind(|backup| backup["state"] != "unfinished").unwrap();
+    let restore = format!("restore --backup {} --keyspace default --as restored", newest["id"].as_str().unwrap());
+    let level = location.exits(target, &restore, if newest["level"] == "snapshot" { 0 } else { 8 })["level"].clone();
     let rows = target.client().keyspace("restored").wait().unwrap().scan(KeyRange::all()).map(Result::unwrap);
     check(rows.map(|row| [row.key, row.value].map(|it| String::from_utf8(it.into()).unwrap())), &level, acknowledged);
     target.ok("keyspace drop restored --yes");

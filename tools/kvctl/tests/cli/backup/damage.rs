@@ -71,7 +71,7 @@ fn new_keyspaces_with_their_only_replica_on_a_stopped_node_leave_a_degraded_back
     assert_eq!(location.json(&cluster, "restore --keyspace default --as copy")["level"], "snapshot");
 
     let new = Cluster::founded(1, "");
-    location.exits(&new, "restore", 1);
+    location.exits(&new, &format!("restore --backup {}", backup["id"].as_str().unwrap()), 1);
     assert_eq!(location.exits(&new, "restore --partial", 4)["lost"][0]["keyspace"], "cache");
     assert_eq!(new.ok("get kept"), "1");
     cluster.start(3);
