@@ -12,6 +12,7 @@ steps=(
 )
 
 readonly manifest=$lab/laptop/tools/packaging/kubernetes.yml
+readonly founding_job=$lab/laptop/tools/packaging/kubernetes-init.yml
 readonly restart_block='node restart --print {name}'
 
 prepare() {
@@ -77,19 +78,19 @@ start_cluster_load() {
 
 # Installation and upgrade
 
-# install_cluster [EDIT]
 install_cluster() {
     on laptop 'rm -rf .session tls *.credential'
     follow laptop 'kvctl tls generate'
-    follow laptop 'create secret generic ringkv-admin' "${1:-}"
+    follow laptop 'create secret generic ringkv-admin'
     eventually "the pods are ready" has_ready_pods 3
     follow laptop 'kvctl() {'
 }
 
 install_release_before() {
     with_old_image kubernetes.yml >"$manifest"
-    # The manifest of release 0.3 contains the founding Job.
-    install_cluster /kubernetes-init.yml/d
+    with_old_image kubernetes-init.yml >"$founding_job"
+    install_cluster
+    cp "$root/tools/packaging/kubernetes-init.yml" "$founding_job"
     eventually "the cluster is healthy" is_healthy
 }
 
