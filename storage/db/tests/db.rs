@@ -16,6 +16,7 @@ mod db {
     mod limits;
     mod model;
     mod power;
+    mod releases;
     mod threads;
     mod trees;
 }
