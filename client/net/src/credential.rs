@@ -20,7 +20,7 @@ const FILE_VARIABLE: &str = "RINGKV_CREDENTIAL_FILE";
 /// The environment variable that holds a credential.
 const VARIABLE: &str = "RINGKV_CREDENTIAL";
 
-/// The SHA-256 hash of a CA's public key.
+/// The SHA-256 hash of a CA's public key or, in a credential of release 0.1, of its whole certificate.
 pub type Pin = [u8; 32];
 
 /// The reason why a credential cannot be loaded. The message never contains the credential.

@@ -48,6 +48,9 @@ pub enum DialError {
     /// The two sides disagree about TLS, or the certificate is not accepted. Holds the cause and a remedy.
     #[error("{0}")]
     Tls(String),
+    /// The remote side has a node's certificate, but offers no proof of membership.
+    #[error("the other side has no node key; check the address, or upgrade that node from release 0.1")]
+    NoNodeKey,
     /// The connection was refused, was closed or timed out. Holds the operating system's message.
     #[error("{0}; is kvnode running?")]
     Io(String),
@@ -72,8 +75,7 @@ impl From<io::Error> for DialError {
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
                 "the node's certificate is not from a trusted CA; use a credential, join token or ca.crt of the node's \
                  cluster (a new cluster has its own, and a node that has not joined yet accepts none), or \
-                 run `kvctl tls repin` on a credential that is older than the last rotations; one of release 0.1 needs \
-                 that command of release 0.3 before the upgrade, or `kvctl token recover` after it"
+                 run `kvctl tls repin` on a credential that is older than the last rotations"
                     .to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
@@ -179,8 +181,7 @@ impl Dialer {
             match finished.unwrap_or_else(|_| Err(timed_out())) {
                 Ok((stream, reply)) if reply.status == HandshakeStatus::Accepted => return Ok((stream, reply)),
                 // A reply from another candidate tells the caller more than an I/O error does.
-                Err(DialError::Io(_)) if matches!(outcome, Ok(_) | Err(DialError::Protocol(_) | DialError::Tls(_))) => {
-                }
+                Err(DialError::Io(_)) if !matches!(outcome, Err(DialError::Lookup(_) | DialError::Io(_))) => {}
                 other => outcome = other,
             }
         }
@@ -201,9 +202,7 @@ impl Dialer {
             Security::Node(identity) => {
                 let identity = identity.borrow().clone();
                 identity.connect(socket).await.map_err(|error| match error.kind() {
-                    io::ErrorKind::Unsupported => DialError::Tls(
-                        "the other side has no node key; check the address, or upgrade that node to release 0.3".into(),
-                    ),
+                    io::ErrorKind::Unsupported => DialError::NoNodeKey,
                     _ => DialError::from(error),
                 })?
             }

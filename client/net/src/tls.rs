@@ -66,9 +66,9 @@ pub fn pin(certificate: &[u8]) -> Pin {
         .map_or_else(|_| sha_256(certificate), |it| sha_256(&it.subject_public_key_info))
 }
 
-/// Returns whether one of `pins` stands for `certificate`.
+/// Returns whether one of `pins` stands for `certificate`, in the current form or in that of release 0.1.
 pub fn is_pinned(certificate: &[u8], pins: &[Pin]) -> bool {
-    pins.contains(&pin(certificate))
+    pins.contains(&pin(certificate)) || pins.contains(&sha_256(certificate))
 }
 
 /// Checks that the first certificate of `chain` is a valid server certificate for [`NODE_NAME`] at the time `now`, and

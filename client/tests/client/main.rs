@@ -310,7 +310,7 @@ async fn old_seed_and_cluster_at_an_old_version_get_the_same_refusal() {
     let of_old_cluster = builder.connect().await.expect_err("the cluster is too old");
     for error in [of_old_seed, of_old_cluster] {
         assert!(error.to_string().contains("uses protocol version 11"), "{error}");
-        assert!(error.to_string().contains("upgrade it to release 0.3 first"), "{error}");
+        assert!(error.to_string().contains("needs a full stop"), "{error}");
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod admission;
 mod copies;
+mod full_stop;
 mod init;
 mod join;
 mod lobby;
@@ -105,6 +106,9 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
         let what =
             format!("{KEY_FILE} does not hold this node's key; restore it, or empty the directory and join again");
         return Err(dir.corruption(what).into());
+    }
+    if saved_map::needs_full_stop(dir.path()) {
+        full_stop::refuse_old_peers(config, &map, membership.node, port).await?;
     }
     admission::clean_up(dir.path());
     Ok(SharedMap::new(membership, map, port.tls.map(|tls| tls.member().clone())))

@@ -11,9 +11,7 @@ pub use watch::Watch;
 
 use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE, KEY_FILE};
 use ringkv_process::journal::sandbox_remedy;
-use ringkv_shard::data_dir::{
-    IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, OldRelease, STORE_PREFIX, check_release,
-};
+use ringkv_shard::data_dir::{IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, STORE_PREFIX};
 use ringkv_storage::disk::private;
 use ringkv_storage::error::remedy;
 use ringkv_wire::ids::Incarnation;
@@ -59,21 +57,13 @@ pub enum DirError {
         dir: PathBuf,
     },
     /// Another version of ringkv created the directory.
-    #[error(
-        "{dir} has format version {got}, but this build supports only {known}; use {} kvnode",
-        if got > known { "a newer" } else { "an empty directory or an older" }
-    )]
+    #[error("{dir}: {cause}")]
     UnsupportedVersion {
         /// The data directory.
         dir: PathBuf,
-        /// The version in the identity file.
-        got: i64,
-        /// The version that this build reads.
-        known: i64,
+        /// The versions, and the remedy.
+        cause: IdentityError,
     },
-    /// Release 0.3 has yet to upgrade the directory.
-    #[error(transparent)]
-    OldRelease(#[from] OldRelease),
     /// The identity file is invalid or is missing although stores exist, or no cluster map is readable.
     #[error("{dir}: {what}; no data was modified")]
     Corruption {
@@ -128,8 +118,8 @@ impl DataDir {
     /// one keeps its count until [`DataDir::grow`].
     ///
     /// # Errors
-    /// Fails if the directory is locked, inaccessible, too old or in use for something else, or if its identity is
-    /// corrupt, of another version or has more stores.
+    /// Fails if the directory is locked, inaccessible or in use for something else, or if its identity is corrupt, of
+    /// another version or has more stores.
     pub fn open(path: &Path, stores: Option<u16>, default_stores: u16) -> Result<DataDir, DirError> {
         if path.is_relative() && std::env::current_dir().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             return Err(DirError::NoWorkingDir { path: path.to_owned() });
@@ -138,8 +128,6 @@ impl DataDir {
         let path = path.canonicalize().map_err(cannot("resolve", path))?;
         // This check comes before the lock, whose file another program may use too.
         reject_foreign_content(&path)?;
-        // So does this one, because the lock writes the PID to its file.
-        check_release(&path, std::fs::read)?;
         let lock = Rc::new(lock(&path)?);
         let identity = match read_identity(&path)? {
             Some(identity) => identity,
@@ -268,9 +256,7 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, DirError> {
     let dir = dir.to_owned();
     match std::fs::read_to_string(&path).map(|text| Identity::decode(&text)) {
         Ok(Ok(identity)) => Ok(Some(identity)),
-        Ok(Err(IdentityError::UnsupportedVersion { got, known })) => {
-            Err(DirError::UnsupportedVersion { dir, got, known })
-        }
+        Ok(Err(cause @ IdentityError::UnsupportedVersion { .. })) => Err(DirError::UnsupportedVersion { dir, cause }),
         Ok(Err(invalid)) => Err(DirError::Corruption { dir, what: invalid.to_string() }),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(DirError::Io { path, what: "read", source }),

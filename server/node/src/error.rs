@@ -57,6 +57,12 @@ pub enum Exclusion {
     /// The node does not support the protocol version that the cluster has activated.
     #[error(transparent)]
     Version(ringkv_wire::protocol::VersionMismatch),
+    /// The node is about to upgrade its files, but the peer at this address runs a release that it cannot work with.
+    #[error(
+        "the node at {0} still runs an old release, and this upgrade needs a full stop; stop all nodes first, or start \
+         this one with the old program again, because its data is unchanged"
+    )]
+    OldPeer(ringkv_wire::address::Address),
     /// Another process answers as this node at its address in the cluster map.
     #[error(
         "node {node} is running at {address}, so this data directory is a copy; to make a separate cluster of the \

@@ -116,7 +116,7 @@ impl Source {
     fn obtain(&self, trust: &Trust, now: Times) -> Result<Bundle, Error> {
         match self {
             Source::Authority(hosts) => trust.issue_for_clocks(hosts, now, NODE_LIFETIME_S),
-            Source::Files(dir) => Bundle::read(dir),
+            Source::Files(dir) => Bundle::read(dir).map(|bundle| trust.complete(bundle)),
         }
     }
 }

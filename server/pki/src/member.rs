@@ -45,7 +45,7 @@ struct Proof {
     gift: Vec<Signed>,
 }
 
-/// The members according to one cluster map. After a fork, a member has no key until it has reported a new one.
+/// The members according to one cluster map. A member of a fork or of release 0.1 has no key until it reports one.
 #[derive(Debug)]
 struct Roster {
     keys: BTreeMap<NodeId, Option<NodeKey>>,
@@ -141,7 +141,7 @@ impl Roster {
         (self.keys.get(&names[at].0) == Some(&Some(names[at].1))).then(|| &names[..=at])
     }
 
-    /// Returns whether a certificate suffices for the node `id`, because the map of a fork still lacks keys.
+    /// Returns whether a certificate suffices for the node `id`, because the map still lacks keys.
     fn lacks_key(&self, id: NodeId) -> bool {
         self.keys.get(&id) == Some(&None) || (id >= self.next_node && self.keys.values().any(Option::is_none))
     }

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::bundle::{Bundle, ServerFiles};
-use crate::certificate::{is_valid, parse_all, pins_of};
+use crate::certificate::{is_valid, parse_all, pins_of, to_pem};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose};
 use ringkv_net::tls::{NODE_NAME, Pin, pin};
@@ -23,7 +23,7 @@ const BACKDATE_S: u64 = DAY_S;
 const TIME_MAX_S: u64 = 253_402_300_799;
 /// The number of rotations that an old credential outlasts. A verifier follows at most 6 intermediate certificates.
 const FORMER_MAX: usize = 4;
-/// The most CAs of the operator that are remembered, and the most bytes of the certificates in an [`Exposure`].
+/// The most CAs of the operator that are remembered, and the most bytes of each kind of remembered certificates.
 const KNOWN_MAX: usize = 128;
 const REMEMBERED_BYTES_MAX: usize = 8 << 10;
 
@@ -34,6 +34,10 @@ const REMEMBERED_BYTES_MAX: usize = 8 << 10;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     current: Generation,
+    /// The secrets that an unfinished rotation of release 0.1 replaces. A node that has missed it has no key yet, and
+    /// only a certificate of this CA, which therefore counts until the next rotation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    previous: Option<Generation>,
     /// The earlier CAs, newest first. Clients that pin one of them still accept the nodes.
     former: Vec<Former>,
     /// The operator's CAs that a node has had. Each gets a token only once, so that a revoked one stays revoked.
@@ -42,6 +46,10 @@ pub struct Trust {
     /// The first revision of the trust state after a CA of `known` was added, or has returned to a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     known_revision: Option<u64>,
+    /// The certificates of the operator's first CAs, as PEM text. Credentials of release 0.1 pin them as a whole, so
+    /// the nodes go on sending them after a renewal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    first: Vec<String>,
     /// What the last evicted node has known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exposure: Option<Exposure>,
@@ -76,7 +84,7 @@ struct Authority {
 struct Former {
     certificate: String,
     cross_certificate: String,
-    /// The first revision of the trust state that has the successor. A state of release 0.3 may lack it.
+    /// The first revision of the trust state that has the successor. Release 0.1 does not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replaced_revision: Option<u64>,
 }
@@ -86,9 +94,11 @@ impl Trust {
     pub fn without_authority() -> Trust {
         Trust {
             current: Generation::new(None),
+            previous: None,
             former: Vec::new(),
             known: Vec::new(),
             known_revision: None,
+            first: Vec::new(),
             exposure: None,
         }
     }
@@ -150,7 +160,7 @@ impl Trust {
             former.truncate(FORMER_MAX);
             authority = Some(new);
         }
-        Ok(Trust { current: Generation::new(authority), former, ..self.clone() })
+        Ok(Trust { current: Generation::new(authority), previous: None, former, ..self.clone() })
     }
 
     /// Makes this the trust of a new cluster, whose founder has `bundle`.
@@ -212,9 +222,14 @@ impl Trust {
     /// Remembers the operator's CAs in `bundle`, and returns the new ones whose certificates may admit nodes.
     fn learn(&mut self, bundle: &Bundle) -> Vec<TokenHash> {
         let mut new = Vec::new();
+        let is_first = self.known.is_empty();
         let has_own = self.has_authority();
         for der in parse_all(&bundle.authorities, "the CA").into_iter().flatten().filter(|_| !has_own) {
             let hash = TokenHash(pin(&der));
+            let pem = to_pem(&der);
+            if is_first && self.first.concat().len() + pem.len() <= REMEMBERED_BYTES_MAX {
+                self.first.push(pem);
+            }
             if !self.known.contains(&hash) && self.known.len() < KNOWN_MAX {
                 self.known.push(hash);
                 new.extend((!self.is_exposed_authority(&der)).then_some(hash));
@@ -252,6 +267,17 @@ impl Trust {
         self.exposure.as_ref().filter(|_| self.has_authority()).map_or(0, |exposure| exposure.revision)
     }
 
+    /// Adds to the operator's `bundle` the first certificates of its CAs, where these have been renewed since.
+    pub fn complete(&self, mut bundle: Bundle) -> Bundle {
+        let current = parse_all(&bundle.authorities, "the CA").unwrap_or_default();
+        for der in self.first.iter().flat_map(|pem| parse_all(pem, "the CA")).flatten() {
+            if !current.contains(&der) && current.iter().any(|it| pin(it) == pin(&der)) {
+                bundle.server.chain += &format!("\n{}", to_pem(&der));
+            }
+        }
+        bundle
+    }
+
     /// Issues a node's certificate with a new key, valid for `lifetime_s` but at most as long as a new CA.
     ///
     /// `hosts` are further DNS names and IP addresses, which HTTP clients check. An invalid one is left out.
@@ -286,7 +312,8 @@ impl Trust {
         // OpenSSL takes the first certificate with the issuer's name, so the cross-certificates precede the roots.
         chain.extend(self.former.iter().map(|former| former.cross_certificate.as_str()));
         chain.extend(self.former.iter().map(|former| former.certificate.as_str()));
-        let authorities = authority.certificate.clone();
+        let previous = self.previous.as_ref().and_then(|generation| generation.authority.as_ref());
+        let authorities = std::iter::once(authority).chain(previous).map(|it| it.certificate.as_str()).collect();
         Ok(Bundle { authorities, server: ServerFiles { chain, key: key.serialize_pem() } })
     }
 }
@@ -366,6 +393,16 @@ mod tests {
             assert!(!accepts_at(&node.pins, &first, NOW_S));
             assert_eq!(crate::pins_for_credential(&node.key.cert, &first.pins, NOW_S), [trust.pin().unwrap()]);
         }
+    }
+
+    #[test]
+    fn node_that_has_missed_an_unfinished_rotation_of_release_0_1_is_accepted_until_the_next_one() {
+        let old = Trust::with_authority(NOW_S).unwrap();
+        let mut state = serde_json::to_value(old.rotate(1, NOW_S).unwrap()).unwrap();
+        state["previous"] = serde_json::to_value(&old.current).unwrap();
+        let rotating: Trust = serde_json::from_value(state).unwrap();
+        assert!(accepts_at(&node(&rotating).pins, &node(&old), NOW_S));
+        assert!(!accepts_at(&node(&rotating.rotate(2, NOW_S).unwrap()).pins, &node(&old), NOW_S));
     }
 
     #[test]

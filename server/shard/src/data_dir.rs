@@ -4,11 +4,9 @@
 //! of the cluster map's copies is in [`crate::map_file`].
 
 mod identity;
-mod release;
 pub mod session_keys;
 
 pub use identity::{Identity, IdentityError, Membership, parse_incarnation};
-pub use release::{OldRelease, check_release};
 
 use ringkv_wire::ids::KeyspaceId;
 

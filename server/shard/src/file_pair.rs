@@ -83,15 +83,15 @@ impl FilePair {
 }
 
 /// The content of one intact file.
-pub(crate) struct FileContent {
+struct FileContent {
     identity: [u8; 16],
     sequence: u64,
-    pub(crate) record: Bytes,
+    record: Bytes,
 }
 
 impl FileContent {
     /// Returns `None` if the file is corrupt, or does not start with `expected_magic`.
-    pub(crate) fn decode(bytes: Bytes, expected_magic: [u8; 8]) -> Option<FileContent> {
+    fn decode(bytes: Bytes, expected_magic: [u8; 8]) -> Option<FileContent> {
         let mut r = Reader::new(bytes);
         let magic = r.layout::<[u8; 8]>().ok()?;
         let length = r.u32().ok()?;

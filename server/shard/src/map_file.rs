@@ -3,7 +3,7 @@
 //! A store must never go back to a map older than one that it has acted on. It therefore writes both copies before it
 //! acts, one after the other, and loads the newer valid one.
 
-use crate::file_pair::{FileContent, FilePair};
+use crate::file_pair::FilePair;
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
@@ -101,15 +101,7 @@ fn decode(record: Bytes) -> Result<StoredMap, WireError> {
         (4, token) => DirectoryState::Outdated(token),
         (got, _) => return Err(WireError::invalid("directory state", got)),
     };
-    Ok(StoredMap { map: Arc::new(ClusterMap::decode(r.into_remaining())?), directory })
-}
-
-/// Returns the protocol version of the map in one of a store's files, if that file is intact.
-pub(crate) fn store_copy_version(bytes: Bytes) -> Option<u16> {
-    let mut r = Reader::new(FileContent::decode(bytes, MAGIC)?.record);
-    let _directory_state = r.u8().ok()?;
-    let _reset_token = r.u64().ok()?;
-    r.u16().ok()
+    Ok(StoredMap { map: Arc::new(ClusterMap::decode_stored(r.into_remaining())?), directory })
 }
 
 /// Returns the content of the file in which a node keeps its own copy of `map` (FORMAT.md §4.2).
@@ -122,7 +114,7 @@ pub fn encode_node_copy(map: &ClusterMap) -> Vec<u8> {
 
 /// Decodes the output of [`encode_node_copy`]. Returns `None` if it is corrupt.
 pub fn decode_node_copy(bytes: &[u8]) -> Option<ClusterMap> {
-    ClusterMap::decode(Bytes::copy_from_slice(node_copy_body(bytes)?)).ok()
+    ClusterMap::decode_stored(Bytes::copy_from_slice(node_copy_body(bytes)?)).ok()
 }
 
 /// Returns the protocol version of an intact node's copy, even if this build cannot decode the map of that version.

@@ -6,7 +6,7 @@ use crate::codec::{Put, Reader, WireError, ensure, variant};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
-use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION};
+use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION, VERSION_MIN};
 use crate::ring::hash::Routing;
 use crate::ring::size_limits::SizeLimits;
 use crate::ring::topology::{
@@ -145,6 +145,16 @@ impl ClusterMap {
         r.finish()?;
         map.validate()?;
         Ok(map)
+    }
+
+    /// Decodes a map from a node's files or from the log of the meta group. A map from before [`VERSION_MIN`] gets that
+    /// version: its cluster has had a full stop, and the features since then need no change of the stored data.
+    ///
+    /// # Errors
+    /// Those of [`ClusterMap::decode`].
+    pub fn decode_stored(bytes: Bytes) -> Result<ClusterMap, WireError> {
+        let map = ClusterMap::decode(bytes)?;
+        Ok(ClusterMap { version: map.version.max(VERSION_MIN), ..map })
     }
 
     fn validate(&self) -> Result<(), WireError> {

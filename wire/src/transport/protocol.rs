@@ -38,10 +38,8 @@ pub fn check_member(versions: Versions, active: u16) -> Result<(), VersionMismat
     versions.1,
     if *active > versions.1 {
         "upgrade the node, or raise its --max-protocol-version"
-    } else if *active < VERSION_MIN {
-        "first run release 0.3 on all nodes, without --max-protocol-version"
     } else {
-        "first upgrade the whole cluster to an earlier release that supports both"
+        "stop all nodes, and start them with this release"
     }
 )]
 pub struct VersionMismatch {

@@ -4,8 +4,8 @@
 pub const VERSION: u16 = 14;
 /// The lowest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 12;
-/// The lowest version of a cluster map that this build decodes. The log of the meta group may hold maps from before the
-/// cluster's upgrades, and their layout is the same.
+/// The lowest version of a cluster map that this build decodes. The files of the releases 0.1 and 0.2 hold such maps,
+/// and their layout is the same.
 pub const MAP_VERSION_MIN: u16 = 8;
 
 /// Number of snapshot transfers that a store runs in each direction.

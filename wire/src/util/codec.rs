@@ -26,7 +26,7 @@ pub enum WireError {
         crate::limits::VERSION_MIN,
         crate::limits::VERSION,
         if *got < crate::limits::VERSION_MIN {
-            "upgrade it to release 0.3 first, and run all nodes of its cluster without --max-protocol-version"
+            "upgrade it; a cluster of that version needs a full stop"
         } else {
             "upgrade the older side"
         }

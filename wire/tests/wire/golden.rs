@@ -12,10 +12,10 @@ use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::client::StatusRequest;
+use ringkv_wire::msg::client::{StatusHeader, StatusRequest};
+use ringkv_wire::msg::node::{decode_map_reply, encode_map_reply};
 use ringkv_wire::msg::pin::Refusal;
 use ringkv_wire::msg::query::QueryKind;
-use ringkv_wire::protocol::{SUPPORTED, check_member};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use ringkv_wire::status::Status;
 use std::sync::LazyLock;
@@ -198,26 +198,25 @@ fn map_for_a_client_has_only_the_size_limits_that_its_token_may_see() {
     }
 }
 
-/// The log of the meta group may still hold such maps.
 #[test]
-fn map_from_before_release_0_3_is_decoded_with_its_version() {
+fn stored_map_from_before_release_0_3_counts_as_one_of_version_12() {
     for version in 8..=11 {
-        let map = ClusterMap { version, ..samples::map() };
         let mut bytes = Vec::new();
-        map.encode(&mut bytes);
-        assert_eq!(ClusterMap::decode(bytes.into()), Ok(map));
+        ClusterMap { version, ..samples::map() }.encode(&mut bytes);
+        assert_eq!(ClusterMap::decode_stored(bytes.into()), Ok(ClusterMap { version: 12, ..samples::map() }));
     }
 }
 
 #[test]
-fn peers_and_clusters_from_before_release_0_3_are_refused_with_the_way_through_it() {
+fn peers_and_clusters_from_before_release_0_3_are_refused() {
     for version in 8..=11 {
         let refusal = WireError::UnsupportedVersion { got: version };
-        assert!(refusal.to_string().contains("release 0.3"), "{refusal}");
+        assert!(refusal.to_string().contains("needs a full stop"), "{refusal}");
         let hello = Hello { versions: (8, version), ..samples::access::client_hello() };
-        assert_eq!(Hello::decode(&hello.encode()), Err(refusal));
-        let mismatch = check_member(SUPPORTED, version).unwrap_err();
-        assert!(mismatch.to_string().contains("release 0.3"), "{mismatch}");
+        assert_eq!(Hello::decode(&hello.encode()), Err(refusal.clone()));
+        let mut reply = Vec::new();
+        encode_map_reply(&StatusHeader::new(Status::Ok), Some(&ClusterMap { version, ..samples::map() }), &mut reply);
+        assert_eq!(decode_map_reply(reply.into()), Err(refusal));
     }
 }
 

@@ -10,6 +10,7 @@ use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{NodeId, StoreId};
+use ringkv_wire::limits::VERSION_MIN;
 use ringkv_wire::protocol::{VersionMismatch, Versions, check_member};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
@@ -47,8 +48,16 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
 /// # Errors
 /// [`VersionMismatch`] after a downgrade that came too late.
 pub fn check_version(dir: &Path, versions: Versions) -> Result<(), VersionMismatch> {
-    let version = std::fs::read(dir.join(MAP_FILE)).ok().and_then(|bytes| node_copy_version(&bytes));
-    version.map_or(Ok(()), |version| check_member(versions, version))
+    version(dir).map_or(Ok(()), |version| check_member(versions, version.max(VERSION_MIN)))
+}
+
+/// Returns whether the map in `dir` has a protocol version that this build supports only in files.
+pub fn needs_full_stop(dir: &Path) -> bool {
+    version(dir).is_some_and(|version| version < VERSION_MIN)
+}
+
+fn version(dir: &Path) -> Option<u16> {
+    node_copy_version(&std::fs::read(dir.join(MAP_FILE)).ok()?)
 }
 
 /// Returns the map of the first store of `node` that has a readable copy.

@@ -162,7 +162,9 @@ fn fewer_stores_or_another_format_version_are_rejected() {
     assert_eq!(files(), before);
     let identity = env.data_dir().join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
-    for (version, remedy) in [("version = 2", "an empty directory or an older kvnode"), ("version = 6", "a newer")] {
+    for (version, remedy) in
+        [("version = 1", "kvmigrate"), ("version = 2", "that wrote it"), ("version = 6", "that wrote it")]
+    {
         std::fs::write(&identity, text.replace("version = 5", version)).unwrap();
         Node::spawn(&env, &[]).assert_exits(3, remedy);
     }

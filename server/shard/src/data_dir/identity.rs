@@ -46,7 +46,14 @@ impl Membership {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// Another version of ringkv wrote the file.
-    #[error("format version {got} is not the supported {known}; use the programs of the release that wrote it")]
+    #[error(
+        "format version {got} is not the supported {known}; {}",
+        if *got == 1 {
+            "move the data to a new cluster with kvmigrate, as docs/operate/upgrades.md describes"
+        } else {
+            "use the programs of the release that wrote it"
+        }
+    )]
     UnsupportedVersion {
         /// The version in the file.
         got: i64,

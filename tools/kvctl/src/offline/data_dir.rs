@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use ringkv_files::ActingAsOwner;
 use ringkv_shard::data_dir::{
-    IDENTITY_FILE, Identity, LOCK_FILE, SCRATCH_SUFFIX, check_release, parse_incarnation, parse_store_dir, store_dir,
+    IDENTITY_FILE, Identity, LOCK_FILE, SCRATCH_SUFFIX, parse_incarnation, parse_store_dir, store_dir,
 };
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Incarnation, StoreId};
@@ -109,13 +109,11 @@ impl StoreDir {
     }
 }
 
-/// Locks a data directory, so that no node can open it. Fails if another process holds a conflicting lock, or if
-/// the directory is too old for this build.
+/// Locks a data directory, so that no node can open it. Fails if another process holds a conflicting lock.
 ///
 /// A node creates the lock file first, so a directory without one is a copy. A copy can be read without a lock
 /// (`None`), but cannot be locked exclusively.
 pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>> {
-    check_release(data, std::fs::read)?;
     let path = data.join(LOCK_FILE);
     let mut file = match File::open(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound && mode == LockMode::Shared => return Ok(None),

@@ -1,47 +1,71 @@
 //! The current programs on the secured clusters and backups that releases have written. See `../clusters/README.md`.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
+use ringkv_net::tls::accept_anonymous;
 use ringkv_pki::{Trust, now_s};
 use ringkv_shard::data_dir::{IDENTITY_FILE, Identity, MAP_FILE};
 use ringkv_shard::map_file::{decode_node_copy, encode_node_copy};
-use ringkv_testbed::{contents_under, wait_until};
+use ringkv_testbed::{block_on, contents_under, wait_until};
+use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::{Value, json};
 
 use crate::data::eventual::{call, read, write};
 use crate::harness::{Cluster, column, json_lines};
 
 const EXIT_DENIED: i32 = 9;
-const RELEASE_0_3: &[u8] = include_bytes!("../clusters/release-0.3.tar.zst");
-const RELEASE_0_4: &[u8] = include_bytes!("../clusters/release-0.4.tar.zst");
-const BEFORE_0_3: &[u8] = include_bytes!("../clusters/before-0.3.tar.zst");
+const RELEASES: [Release; 4] = [Release::V0_1, Release::V0_2, Release::V0_3, Release::V0_4];
+
+/// The release that has written an archive.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+enum Release {
+    V0_1,
+    V0_2,
+    V0_3,
+    V0_4,
+}
+
+#[test]
+#[ignore = "run by .ci/long processes"]
+fn cluster_of_release_0_1_works() {
+    serves_its_data_to_its_credentials_and_accepts_writes(Release::V0_1);
+}
+
+#[test]
+#[ignore = "run by .ci/long processes"]
+fn cluster_of_release_0_2_works() {
+    serves_its_data_to_its_credentials_and_accepts_writes(Release::V0_2);
+}
 
 #[test]
 #[ignore = "run by .ci/slow"]
 fn cluster_of_release_0_3_works() {
-    serves_its_data_to_its_credentials_and_accepts_writes(RELEASE_0_3);
+    serves_its_data_to_its_credentials_and_accepts_writes(Release::V0_3);
 }
 
 #[test]
 #[ignore = "run by .ci/long processes"]
 fn cluster_and_backup_of_release_0_4_work() {
-    serves_its_data_to_its_credentials_and_accepts_writes(RELEASE_0_4);
-    backup_verifies_and_restores(RELEASE_0_4);
+    serves_its_data_to_its_credentials_and_accepts_writes(Release::V0_4);
+    backup_verifies_and_restores(Release::V0_4);
 }
 
-fn serves_its_data_to_its_credentials_and_accepts_writes(archive: &[u8]) {
-    let mut cluster = unpack(archive);
+fn serves_its_data_to_its_credentials_and_accepts_writes(release: Release) {
+    let mut cluster = unpack(release);
     start(&mut cluster);
     assert_includes(&cluster.json("cluster settings"), &expected(&cluster, "settings"), &["epoch"]);
     assert_includes(&cluster.json("keyspace list"), &expected(&cluster, "keyspaces"), &["epoch"]);
     let shards = column(&cluster.wait("status", 0, |_| true)["shards"], "shard");
     assert_eq!(shards, ["s1.1", "s1.4", "s1.5", "s2.0", "s2.1"], "s1.0 was split");
-    check_data(&cluster, &cluster, &[]);
-    // The key's timer is in a table, and was not due when the nodes stopped.
-    let cursor = expected(&cluster, "cursor")["cursor"].as_str().unwrap().to_owned();
-    let watched = cluster.ok(&format!("watch timer --keyspace ledger --cursor {cursor} --limit 1 --for 60s"));
-    assert!(json_lines(&watched).iter().any(|event| event["type"] == "expire"), "{watched}");
+    check_data(release, &cluster, &cluster, &[]);
+    if release >= Release::V0_2 {
+        // The key's timer is in a table, and was not due when the nodes stopped.
+        let cursor = expected(&cluster, "cursor")["cursor"].as_str().unwrap().to_owned();
+        let watched = cluster.ok(&format!("watch timer --keyspace ledger --cursor {cursor} --limit 1 --for 60s"));
+        assert!(json_lines(&watched).iter().any(|event| event["type"] == "expire"), "{watched}");
+    }
 
     // New tables are merged with the old ones, and the nodes then start from files of both releases.
     cluster.ok("compact");
@@ -49,11 +73,11 @@ fn serves_its_data_to_its_credentials_and_accepts_writes(archive: &[u8]) {
         cluster.kill(node);
     }
     start(&mut cluster);
-    check_data(&cluster, &cluster, &[]);
+    check_data(release, &cluster, &cluster, &[]);
     check_roles(&cluster);
     check_writes(&cluster);
 
-    // The old credentials outlast an eviction.
+    // The nodes have reported their keys, and the old credentials outlast an eviction.
     let refusal = cluster.run("node evict db3").stderr;
     assert!(refusal.contains("eventual keyspaces") && !refusal.contains("; also "), "{refusal}");
     cluster.ok("node evict db3 --force");
@@ -62,7 +86,7 @@ fn serves_its_data_to_its_credentials_and_accepts_writes(archive: &[u8]) {
 
 #[test]
 fn certificate_of_a_node_that_has_not_run_since_a_fork_creates_no_token() {
-    let mut cluster = unpack(RELEASE_0_3);
+    let mut cluster = unpack(Release::V0_3);
     let dirs = ["db1", "db2", "db3"].map(|name| cluster.path(name));
     cluster.ok(&format!("recover fork {} --accept-loss", dirs.join(" ")));
     let seeds = cluster.seeds();
@@ -76,72 +100,112 @@ fn certificate_of_a_node_that_has_not_run_since_a_fork_creates_no_token() {
 }
 
 #[test]
-fn backups_from_before_release_0_3_are_refused() {
-    let old = unpack(BEFORE_0_3);
-    for release in ["0.1", "0.2"] {
-        let refusal = old.run(&format!("backup verify {}/backup", old.path(release)));
-        assert!(refusal.code != 0 && refusal.stderr.contains("restore it with release 0.3"), "{refusal:?}");
+fn secured_directory_is_not_upgraded_while_a_peer_runs_release_0_1() {
+    let mut cluster = unpack(Release::V0_1);
+    let key = trust(&cluster).issue(&[], now_s(), 3600).unwrap().load(now_s()).unwrap().identity.key;
+    let peer = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let seed = peer.local_addr().unwrap().to_string();
+    // That release has a certificate of the cluster, and no proof of membership.
+    std::thread::spawn(move || {
+        let (socket, _) = peer.accept().unwrap();
+        socket.set_nonblocking(true).unwrap();
+        block_on(async { accept_anonymous(tokio::net::TcpStream::from_std(socket)?, key).await }).unwrap();
+    });
+    let dir = cluster.data_dir(1);
+    // Release 0.1 ignores the key file.
+    let is_data = |path: &Path| !path.ends_with("LOCK") && !path.ends_with("node.key");
+    let contents = || Vec::from_iter(contents_under(&dir).into_iter().filter(|(path, _)| is_data(path)));
+    let before = contents();
+    cluster.start_with(1, &["--tls", "--seeds", &seed]);
+    assert_eq!(cluster.wait_for_exit(1), Some(3));
+    assert!(cluster.log(1).contains(&format!("the node at {seed} still runs")), "{}", cluster.log(1));
+    assert!(contents() == before, "the directory has changed");
+}
+
+#[test]
+#[ignore = "run by .ci/long processes"]
+fn directories_from_before_release_0_3_are_recovered_without_an_upgrade() {
+    for release in [Release::V0_1, Release::V0_2] {
+        let mut cluster = unpack(release);
+        let dir = cluster.path("db1");
+        let survey = cluster.path("survey");
+        cluster.ok(&format!("recover survey --data-dir {dir} --out {survey}"));
+        cluster.ok(&format!("recover apply --data-dir {dir} {survey} --accept-loss"));
+        cluster.start_with(1, &["--tls"]);
+        let recovered = cluster.path("recovered.credential");
+        let recover_token = format!("token recover --data-dir {dir} --credential-out {recovered}");
+        wait_until("the node has a token", || cluster.run(&recover_token).code == 0);
+        for credential in [cluster.path("shop.credential"), recovered] {
+            cluster.credential = Some(credential.into());
+            assert_eq!(cluster.ok("scan --json").lines().count(), 205, "{release:?}");
+        }
     }
 }
 
 #[test]
-fn directories_from_before_release_0_3_are_refused_and_stay_unchanged() {
-    let old = unpack(BEFORE_0_3);
-    let before = contents_under(old.dir());
-    for dir in ["0.1/db1", "0.2/db1"].map(|name| old.path(name)) {
-        for command in [
-            format!("recover survey --data-dir {dir} --out {dir}/survey"),
-            format!("recover fork {dir} --accept-loss"),
-            format!("repair --store {dir}/store-0000 --accept-loss"),
-            format!("wal verify {dir}/store-0000"),
-            format!("token recover --data-dir {dir}"),
-        ] {
-            old.fails(&command, 2, &["nothing was changed", "run release 0.3"]);
-        }
+#[ignore = "run by .ci/long processes"]
+fn directories_from_before_release_0_3_are_forked_without_an_upgrade() {
+    for release in [Release::V0_1, Release::V0_2] {
+        let mut cluster = unpack(release);
+        let dirs = ["db1", "db2", "db3"].map(|name| cluster.path(name));
+        cluster.ok(&format!("recover fork {} --accept-loss", dirs.join(" ")));
+        start(&mut cluster);
+        check_data(release, &cluster, &cluster, &[]);
     }
-    assert!(contents_under(old.dir()) == before, "a directory has changed");
+}
+
+#[test]
+#[ignore = "run by .ci/long processes"]
+fn backups_from_before_release_0_3_verify_and_restore() {
+    backup_verifies_and_restores(Release::V0_1);
+    backup_verifies_and_restores(Release::V0_2);
 }
 
 #[test]
 #[ignore = "run by .ci/slow"]
 fn backup_of_release_0_3_verifies_and_restores() {
-    backup_verifies_and_restores(RELEASE_0_3);
+    backup_verifies_and_restores(Release::V0_3);
 }
 
-fn backup_verifies_and_restores(archive: &[u8]) {
-    let old = unpack(archive);
+fn backup_verifies_and_restores(release: Release) {
+    let old = unpack(release);
     let mut backup = expected(&old, "backup");
-    // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
-    assert_eq!(backup["slices"]["log"], 6);
-    backup["keys"] = json!(205 + 200 + 31 + 10);
-    backup["keys_is_bound"] = json!(false);
-    backup.as_object_mut().unwrap().retain(|name, _| !["read_bytes", "found_damage"].contains(&name.as_str()));
-    // A keyspace is stored in full again if all its shards have split or changed much.
-    let layers = [2, 1, 1, 2, 2, 1, 2];
-    assert_eq!(column(&backup["keyspaces"], "layers"), layers, "the backup is incremental");
+    if release >= Release::V0_3 {
+        // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
+        assert_eq!(backup["slices"]["log"], 6);
+        backup["keys"] = json!(205 + 200 + 31 + 10);
+        backup["keys_is_bound"] = json!(false);
+        backup.as_object_mut().unwrap().retain(|name, _| !["read_bytes", "found_damage"].contains(&name.as_str()));
+        // A keyspace is stored in full again if all its shards have split or changed much.
+        assert_eq!(column(&backup["keyspaces"], "layers"), [2, 1, 1, 2, 2, 1, 2]);
+    }
+    assert!(column(&backup["keyspaces"], "layers").contains(&json!(2)), "the backup is incremental");
     let selection = format!("{} --backup {}", old.path("backup"), backup["id"].as_str().unwrap());
     assert_includes(&old.json(&format!("backup verify {selection}")), &backup, &[]);
-    old.ok(&format!("backup verify {} --key-file {}", old.path("encrypted"), old.path("backup.key")));
+    if release >= Release::V0_2 {
+        old.ok(&format!("backup verify {} --key-file {}", old.path("encrypted"), old.path("backup.key")));
+    }
 
     let new = Cluster::founded(3, "");
     new.ok(&format!("backup restore {selection}"));
     assert_includes(&new.json("keyspace list"), &expected(&old, "keyspaces"), &["epoch", "id", "pool", "shards"]);
-    check_data(&new, &old, &["version"]);
+    check_data(release, &new, &old, &["version"]);
 }
 
 #[test]
 fn identity_and_map_of_a_node_are_read_and_written_alike() {
-    for cluster in [RELEASE_0_3, RELEASE_0_4].map(unpack) {
+    for (release, version) in RELEASES.into_iter().zip([9, 11, 12, 13]) {
+        let cluster = unpack(release);
         let identity = fs::read_to_string(cluster.data_dir(1).join(IDENTITY_FILE)).unwrap();
         assert_eq!(Identity::decode(&identity).unwrap().encode(), identity);
         let map = fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap();
-        assert_eq!(encode_node_copy(&decode_node_copy(&map).unwrap()), map);
+        assert_eq!(encode_node_copy(&ClusterMap { version, ..decode_node_copy(&map).unwrap() }), map);
     }
 }
 
 #[test]
 fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
-    for cluster in [RELEASE_0_3, RELEASE_0_4].map(unpack) {
+    for cluster in RELEASES.map(unpack) {
         for dir in ["db1", "db2", "db3"].map(|name| cluster.path(name)) {
             cluster.ok(&format!("wal verify {dir}/store-0000"));
             cluster.ok(&format!("wal verify {dir}/store-0001"));
@@ -155,21 +219,32 @@ fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
 /// A change that would make the other tests fail once the CA's certificate has ended makes this one fail at once.
 #[test]
 fn authority_still_issues_valid_certificates_in_90_years() {
-    let cluster = unpack(RELEASE_0_3);
-    let map = decode_node_copy(&fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap()).unwrap();
-    let trust = Trust::decode(&map.security.unwrap().trust.bytes).unwrap();
     let later_s = now_s() + 90 * 365 * 86_400;
-    assert!(trust.issue(&[], later_s, 3600).unwrap().load(later_s).unwrap().ca_expiry_s < later_s);
+    for release in [Release::V0_1, Release::V0_3] {
+        let bundle = trust(&unpack(release)).issue(&[], later_s, 3600).unwrap();
+        assert!(bundle.load(later_s).unwrap().ca_expiry_s < later_s);
+    }
 }
 
-/// Returns a stopped cluster whose directory holds the files of the archive.
-fn unpack(archive: &[u8]) -> Cluster {
+fn trust(cluster: &Cluster) -> Trust {
+    let map = decode_node_copy(&fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap()).unwrap();
+    Trust::decode(&map.security.unwrap().trust.bytes).unwrap()
+}
+
+/// Returns a stopped cluster whose directory holds the files of the release's archive.
+fn unpack(release: Release) -> Cluster {
+    let archive: &[u8] = match release {
+        Release::V0_1 => include_bytes!("../clusters/release-0.1.tar.zst"),
+        Release::V0_2 => include_bytes!("../clusters/release-0.2.tar.zst"),
+        Release::V0_3 => include_bytes!("../clusters/release-0.3.tar.zst"),
+        Release::V0_4 => include_bytes!("../clusters/release-0.4.tar.zst"),
+    };
     let mut cluster = Cluster::new(3, 2);
     let mut tar =
         Command::new("tar").args(["-xmof", "-", "-C"]).arg(cluster.dir()).stdin(Stdio::piped()).spawn().unwrap();
     zstd::stream::copy_decode(archive, tar.stdin.take().unwrap()).unwrap();
     assert!(tar.wait().unwrap().success());
-    cluster.credential = Some(cluster.dir().join("admin.credential")).filter(|path| path.exists());
+    cluster.credential = Some(cluster.dir().join("admin.credential"));
     cluster
 }
 
@@ -206,8 +281,9 @@ fn assert_includes(new: &Value, old: &Value, changing: &[&str]) {
 }
 
 /// Checks that `cluster` has the data of the archive in `old`, apart from the `changing` fields of strong keys.
-fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
-    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0), ("ledger", 30, 0)] {
+fn check_data(release: Release, cluster: &Cluster, old: &Cluster, changing: &[&str]) {
+    let transactions = (release >= Release::V0_2).then_some(("ledger", 30, 0));
+    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0)].into_iter().chain(transactions) {
         let stored = fs::read_to_string(old.path(&format!("expected/{keyspace}.jsonl"))).unwrap();
         let scanned = cluster.ok(&format!("scan --json --keyspace {keyspace}"));
         assert_eq!((scanned.lines().count(), scanned.matches("ttl_ms").count()), (keys, ttls));
@@ -225,8 +301,10 @@ fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
         for absent in ["1", "expired", "deleted --keyspace carts -r 3", "deleted --keyspace pages -r 3"] {
             assert_eq!(call(cluster, &format!("get {half}/{absent}")).code, 1, "{half}/{absent}");
         }
-        assert_eq!(read(cluster, &format!("get {half}/expiring --keyspace pages -r 3")).stdout, "stays");
-        assert_eq!(call(cluster, &format!("get {half}/expired --keyspace pages -r 3")).code, 1);
+        if release >= Release::V0_2 {
+            assert_eq!(read(cluster, &format!("get {half}/expiring --keyspace pages -r 3")).stdout, "stays");
+            assert_eq!(call(cluster, &format!("get {half}/expired --keyspace pages -r 3")).code, 1);
+        }
     }
 }
 

@@ -54,7 +54,7 @@ fn peer_from_before_release_0_3_is_refused_and_the_log_names_the_remedy() {
     let older = Hello { versions: (10, 11), ..Hello::client(Default::default(), STORE) };
     let mut conn = RawConn::open(cluster.address(1), TIMEOUT).unwrap();
     assert_eq!(conn.handshake(older).unwrap().status, HandshakeStatus::UnsupportedVersion);
-    cluster.wait_for_log(1, "upgrade it to release 0.3 first");
+    cluster.wait_for_log(1, "needs a full stop");
 }
 
 #[test]

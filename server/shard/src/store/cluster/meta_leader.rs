@@ -98,7 +98,7 @@ impl ClusterHandler<'_> {
     pub(crate) fn on_meta_loaded(&mut self, now: Now, term: u64, result: Result<Option<Bytes>, StorageError>) {
         let Some((slot, _)) = self.meta_leadership().filter(|&(_, current)| current == term) else { return };
         let stored = match result {
-            Ok(stored) => stored.and_then(|bytes| ClusterMap::decode(bytes).ok()).map(Arc::new),
+            Ok(stored) => stored.and_then(|bytes| ClusterMap::decode_stored(bytes).ok()).map(Arc::new),
             // No other store can have a newer map than the only voter, so its own map file replaces the corrupt key.
             Err(error) if error.is_corruption() && !self.shards[slot].replica.has_peers() => None,
             Err(error) => {

@@ -167,7 +167,7 @@ impl ApplyHandler<'_> {
             EntryKind::Operations => return self.try_apply_batch(slot, entry, token),
             EntryKind::Transactions => return self.try_apply_records(slot, entry),
             EntryKind::Map => {
-                let map = ClusterMap::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;
+                let map = ClusterMap::decode_stored(entry.body.clone()).map_err(Blocked::Undecodable)?;
                 self.advance_applied(slot, entry);
                 self.apply_map(slot, entry, Arc::new(map));
             }

@@ -10,6 +10,7 @@ use ringkv_wire::access::Token;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, StoreId};
+use ringkv_wire::limits::VERSION;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, Ticket};
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -318,8 +319,8 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     for (role, versions, expected) in [
         (Role::Client, (1, 12), 12),
         (Role::Client, (12, 13), 13),
-        (Role::Client, (11, 50), 13),
-        (Role::Admin, (10, 12), 13),
+        (Role::Client, (11, 50), VERSION),
+        (Role::Admin, (10, 12), VERSION),
     ] {
         let reply = secured.attempt(&Transport::Tls, with(role, versions), &request).1.unwrap();
         assert_eq!(decode_map_reply(reply.body).unwrap().1.unwrap().version, expected, "{role:?} {versions:?}");
@@ -327,7 +328,7 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     for (role, versions, expected) in [
         (Role::Client, (10, 11), HandshakeStatus::UnsupportedVersion),
         (Role::Store, (10, 11), HandshakeStatus::UnsupportedVersion),
-        (Role::Client, (14, 50), HandshakeStatus::UnsupportedVersion),
+        (Role::Client, (VERSION + 1, 50), HandshakeStatus::UnsupportedVersion),
         (Role::Store, (10, 12), HandshakeStatus::Outdated),
     ] {
         assert_eq!(secured.attempt(&node, with(role, versions), &[]), (Some(expected), None), "{versions:?}");

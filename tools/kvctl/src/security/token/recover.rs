@@ -37,7 +37,6 @@ pub struct RecoverArgs {
 }
 
 pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()> {
-    data_dir::check_release(&recover.data_dir, std::fs::read)?;
     let map = read_map(&recover.data_dir)?;
     let bundle = node_certificate(recover.tls_dir.as_deref(), &map)?;
     let identity = bundle.load(now_s())?.identity;

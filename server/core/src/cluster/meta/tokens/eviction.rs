@@ -100,7 +100,7 @@ fn request_rotation(security: &mut Security, rotation: Rotation) {
     security.trust.revision = security.trust.revision.wrapping_add(1);
 }
 
-/// Returns the members of a secured cluster that have not reported a key since `kvctl recover fork`.
+/// Returns the members of a secured cluster that have not reported a key since `kvctl recover fork` or release 0.1.
 fn keyless_nodes(map: &ClusterMap) -> impl Iterator<Item = NodeId> {
     let is_keyless = |node: &&NodeInfo| node.key.is_none() && node.state != NodeState::Evicted;
     map.nodes.iter().filter(is_keyless).filter(|_| map.security.is_some()).map(|node| node.id)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use ringkv::Credential;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{self, AdminError};
 use ringkv_net::tls::{Identity, NODE_NAME};
@@ -202,6 +203,9 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
     let dir = cluster.path("tls");
     install(&dir, NODE_NAME, &old, &[&old]);
     found_with_files(&mut cluster, 3);
+    // A credential of release 0.1 pins the whole certificate.
+    let whole = ring::digest::digest(&ring::digest::SHA256, old.der()).as_ref().try_into().unwrap();
+    let credentials = [cluster.admin(), Credential::new(vec![whole], cluster.admin().token())];
     let load = Load::start(&cluster);
     let before = cluster.run("doctor").stdout;
     install(&dir, NODE_NAME, &new, &[&new]);
@@ -209,8 +213,10 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
     cluster.stop(1);
     cluster.start_with(1, &["--tls-dir", &dir]);
     cluster.wait("status", 0, |_| true);
-    let client = cluster.client_builder().credential(cluster.admin()).connect_blocking().unwrap();
-    (0..16).for_each(|key| drop(client.get(format!("key{key}")).wait().unwrap()));
+    for credential in credentials {
+        let client = cluster.client_builder().credential(credential).connect_blocking().unwrap();
+        (0..16).for_each(|key| drop(client.get(format!("key{key}")).wait().unwrap()));
+    }
     assert!(before.contains("CA expires soon"));
     wait_until("the warning ends", || !cluster.run("doctor").stdout.contains("expires soon"));
     load.finish();
