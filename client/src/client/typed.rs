@@ -1,6 +1,8 @@
 //! Handles whose values have an application's type, and the codecs that store them. See [`Typed`].
 
 mod codec;
+#[cfg(feature = "serde")]
+mod nulls;
 mod strong;
 mod watch;
 

@@ -2,9 +2,11 @@
 
 use crate::{HOUR, TestResult, kind};
 use ringkv::eventual::{Context, Resolve};
-use ringkv::typed::{Codec, CodecError, Updated};
+use ringkv::typed::{Codec, CodecError, Json, Updated};
 use ringkv::{Change, ErrorKind, Typed};
 use ringkv_testing::{TestCluster, with_client};
+use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 /// Stores a number below 256 in one byte.
 struct Byte;
@@ -85,4 +87,68 @@ fn sets_and_siblings_use_the_codec() {
         assert_eq!(siblings.get_many(["k"]).await?[0].values, [2]);
         Ok(())
     });
+}
+
+/// Returns whether `value` is stored, and asserts that it then reads back unchanged.
+fn round_trips<T: Debug>(value: T) -> bool
+where
+    Json: Codec<T>,
+{
+    let encoded = Typed::<T>::encode(&value);
+    match &encoded {
+        Ok(bytes) => assert_eq!(format!("{:?}", Typed::<T>::decode(bytes).unwrap()), format!("{value:?}")),
+        Err(error) => assert_eq!(error.kind(), ErrorKind::InvalidInput),
+    }
+    encoded.is_ok()
+}
+
+#[test]
+fn json_refuses_each_value_that_would_read_back_as_another() {
+    #[derive(Debug, serde::Serialize, serde::Deserialize)]
+    struct Wrapper<T>(T);
+
+    #[derive(Debug, serde::Serialize, serde::Deserialize)]
+    enum Nested {
+        Fields { numbers: BTreeMap<String, Vec<(u128, Option<f32>)>> },
+    }
+
+    #[derive(Debug, serde::Serialize, serde::Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Number(f64),
+        Missing,
+    }
+
+    for number in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -0.0, 0.5] {
+        let numbers = [("null".to_owned(), vec![(u128::MAX, None), (0, Some(number as f32))])].into();
+        let stored = [
+            round_trips(number),
+            round_trips(Some(number)),
+            round_trips(Some(Wrapper(number))),
+            round_trips(Nested::Fields { numbers }),
+            round_trips([Untagged::Missing, Untagged::Number(number)]),
+        ];
+        assert_eq!(stored, [number.is_finite(); 5], "{number}");
+    }
+    assert!(!round_trips(Some(None::<u8>)));
+    assert!(!round_trips(Some(())));
+    assert!(!round_trips(vec![Some(Wrapper(None::<u8>))]));
+    assert!(!round_trips(Some(serde_json::Value::Null)));
+    assert!(!round_trips((0..200).fold(serde_json::json!(1), |inner, _| serde_json::json!([inner]))));
+    assert!(round_trips((None::<Option<u8>>, Some(Some(1)), (), Some([None::<u8>]))));
+}
+
+#[test]
+fn json_stores_a_nested_option_whose_type_reads_it_back() {
+    #[derive(Debug, serde::Serialize, serde::Deserialize)]
+    struct Patch {
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+        name: Option<Option<String>>,
+    }
+
+    fn present<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
+        serde::Deserialize::deserialize(from).map(Some)
+    }
+
+    assert!(round_trips([Patch { name: Some(None) }, Patch { name: None }]));
 }

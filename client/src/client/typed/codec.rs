@@ -1,5 +1,7 @@
 //! The stored form of typed values.
 
+#[cfg(feature = "serde")]
+use super::nulls;
 use crate::{Bytes, Error, IntoBytes, Result};
 use std::any::type_name;
 use std::borrow::Borrow;
@@ -44,8 +46,8 @@ pub trait Codec<T>: 'static {
 
 /// The default [`Codec`], for any serde type. It needs the feature `serde`.
 ///
-/// JSON has no NaN or infinity, so such a float is refused, except that it turns an `Option` into `None`. Other floats
-/// keep their exact value.
+/// It refuses a value that would not read back. JSON has only `null` for a NaN, an infinite float, `Some(None)` and
+/// `Some(())`. Finite floats keep their exact value.
 #[derive(Clone, Copy, Debug)]
 pub struct Json;
 
@@ -53,9 +55,10 @@ pub struct Json;
 impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Json {
     fn encode(value: &T) -> Result<Vec<u8>, CodecError> {
         let json = serde_json::to_string(value)?;
-        // serde_json writes `null` for a float that is not finite.
-        if json.contains("null") && serde_json::from_str::<T>(&json).is_err() {
-            return Err("its JSON could not be read back; check it for NaN and infinity".into());
+        let is_intact = |decoded: T| !json.contains("null") || nulls::hidden(value) == nulls::hidden(&decoded);
+        if !serde_json::from_str(&json).is_ok_and(is_intact) {
+            let causes = "NaN, infinity, `Some(None)`, `Some(())` and nesting beyond 127 levels";
+            return Err(format!("it would not read back from JSON; check it for {causes}, or use another codec").into());
         }
         Ok(json.into())
     }
