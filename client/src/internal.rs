@@ -130,6 +130,7 @@ pub async fn read_replica_page(
     timeout: Duration,
 ) -> Result<Box<ringkv_session::EventualReply>> {
     let call = EventualCall::new(keyspace, Default::default(), EventualOp::Scan(Box::new(read)));
+    let call = EventualCall { quorum: Some(1), ..call };
     results::eventual(client.submit(Command::Eventual(Box::new(call)), Options::within(timeout)).await?, false)
 }
 

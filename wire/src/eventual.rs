@@ -3,6 +3,7 @@
 //! - [`clock`] has dots and version vectors, and [`object`] the replicated state of one key.
 //! - [`context`] is the token with which a write names the values that it replaces.
 //! - [`request`] has the messages between a client and a replica, and [`peer`] those between replicas.
+//! - [`history`] has the earlier owners of a shard.
 //! - [`in_place`] reads gets and objects without decoding them in full.
 //! - [`page`] is one replica's part of a scan.
 //! - [`log`] is the body of a replica's log entries, and [`status`] its part of a status reply.
@@ -12,6 +13,7 @@
 
 pub mod clock;
 pub mod context;
+pub mod history;
 pub mod in_place;
 pub mod log;
 pub mod object;
@@ -22,7 +24,7 @@ pub mod status;
 mod varint;
 
 use crate::codec::{Reader, WireError};
-use crate::ring::topology::{ReplicaRole, ShardInfo};
+use crate::ring::topology::ShardInfo;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -83,11 +85,9 @@ impl EventualPool {
         self.owners / 2 + 1
     }
 
-    /// Returns the default of R and W for `shard`, which may have more owners than the pool while N changes. The
-    /// staying owners alone must be able to reach that majority.
+    /// Returns the default of R and W for `shard`, which may have more owners than the pool while N changes.
     pub fn majority_of(&self, shard: &ShardInfo) -> u8 {
-        let staying = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying).count();
-        self.majority().max(staying.min(shard.counted_owners().count() / 2 + 1) as u8)
+        self.majority().max((shard.counted_owners().count() / 2 + 1) as u8)
     }
 
     /// Returns the R of a read that names none. A cluster with fewer nodes than the keyspace's R reads from all owners.

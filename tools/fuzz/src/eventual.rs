@@ -183,7 +183,14 @@ pub fn replication_seeds() -> Vec<Vec<u8>> {
         Body::Offer,
         Body::Pulled,
     ];
-    let message = |body| Message { shard: header().shard, from: ReplicaId(17), to: ReplicaId(34), id: 5, body };
+    let message = |body| Message {
+        shard: header().shard,
+        from: ReplicaId(17),
+        to: ReplicaId(34),
+        id: 5,
+        body,
+        stale_revision: 3,
+    };
     bodies.map(|body| encoded(|out| message(body).encode(out))).into()
 }
 

@@ -5,7 +5,7 @@
 use super::clock::VersionVector;
 use super::object::{Object, ObjectKey};
 use super::varint;
-use crate::codec::{Put, Reader, WireError, decode_exact};
+use crate::codec::{Put, Reader, WireError, decode_exact, ensure};
 use crate::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use crate::limits::{MERKLE_FANOUT, MERKLE_LEAVES, OBJECT_ITEMS_MAX, OPERATIONS_MAX, PAGE_OBJECTS_MAX};
 use bytes::Bytes;
@@ -29,6 +29,8 @@ pub struct Message {
     pub id: u64,
     /// The request or the reply.
     pub body: Body,
+    /// The shard's [`stale_revision`](super::history::OwnerHistory::stale_revision) in the sender's map, or 0.
+    pub stale_revision: u64,
 }
 
 /// A request or a reply. A `revision` is that of the shard in the sender's map, and must equal the receiver's.
@@ -217,6 +219,9 @@ impl Message {
         out.put_u32(self.shard.0);
         [self.from.0, self.to.0, self.id].into_iter().for_each(|word| out.put_u64(word));
         self.body.encode(out);
+        if self.stale_revision > 0 {
+            out.put_u64(self.stale_revision);
+        }
     }
 
     /// Decodes a message that takes up all of `body`.
@@ -231,6 +236,7 @@ impl Message {
                 to: ReplicaId(r.u64()?),
                 id: r.u64()?,
                 body: Body::decode(r)?,
+                stale_revision: decode_stale_revision(r)?,
             })
         })
     }
@@ -255,6 +261,12 @@ pub fn get_objects(r: &mut Reader) -> Result<Objects, WireError> {
     let mut items_left = OBJECT_ITEMS_MAX;
     let object = |r: &mut Reader| Ok((get_key(r)?, Object::decode_within(varint::get_bytes(r)?, &mut items_left)?));
     varint::get_list(r, ("objects", PAGE_OBJECTS_MAX), object)
+}
+
+fn decode_stale_revision(r: &mut Reader) -> Result<u64, WireError> {
+    let revision = (r.remaining() > 0).then(|| r.u64()).transpose()?;
+    ensure(revision != Some(0), "stale revision", 0)?;
+    Ok(revision.unwrap_or(0))
 }
 
 fn get_key(r: &mut Reader) -> Result<ObjectKey, WireError> {

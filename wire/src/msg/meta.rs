@@ -4,6 +4,7 @@
 
 use crate::access::TokenHash;
 use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
+use crate::eventual::history::PullReport;
 use crate::ids::{ClusterId, ReplicaId, ShardId, StoreId};
 use crate::limits::VERSION;
 use crate::msg::admin::{AdminReply, AdminRequest, Ticket};
@@ -95,6 +96,10 @@ pub struct StoreReport {
     /// Whether the store holds hints, or eventual replicas that its map no longer lists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_undelivered: bool,
+    /// All eventual replicas of the store whose shards have past owners. `None` if the store does not serve, or its map
+    /// has no owner histories.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pulls: Option<Vec<PullReport>>,
     /// The state of the store's file system, if its free space is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceReport>,

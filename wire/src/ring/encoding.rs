@@ -4,9 +4,11 @@ use crate::access::{NodeKey, Security, TokenInfo, Trust};
 use crate::address::Address;
 use crate::codec::{Put, Reader, WireError, ensure, variant};
 use crate::entry::check_limit;
+use crate::eventual::history::OwnerHistory;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
 use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION, VERSION_MIN};
+use crate::protocol::Feature;
 use crate::ring::hash::Routing;
 use crate::ring::size_limits::SizeLimits;
 use crate::ring::topology::{
@@ -16,6 +18,7 @@ use crate::ring::topology::{
 use crate::transaction::encode_list;
 use crate::version::FIRST_INDEX_MAX;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const NODE_BYTES_MIN: usize = 29;
@@ -57,7 +60,17 @@ impl ClusterMap {
     /// Appends the end of the map, of which a client sees only a part.
     fn encode_private(&self, out: &mut Vec<u8>) {
         Security::encode(self.security.as_deref(), out);
-        self.size_limits.encode(out);
+        self.encode_optional(&self.size_limits, self.version, out);
+    }
+
+    /// Appends the parts that are absent if they are empty, in the layout of `version`.
+    fn encode_optional(&self, size_limits: &SizeLimits, version: u16, out: &mut Vec<u8>) {
+        let has_histories = !self.owner_histories.is_empty() && version >= Feature::PastOwners.version();
+        size_limits.encode(!has_histories, out);
+        for (shard, history) in self.owner_histories.iter().filter(|_| has_histories) {
+            out.put_u32(shard.0);
+            history.encode(out);
+        }
     }
 
     /// Appends a client's copy of the map to `out`. The copy has at most the `version` of the client's connection, no
@@ -75,7 +88,7 @@ impl ClusterMap {
             rotation: security.rotation,
         });
         Security::encode(visible.as_ref(), out);
-        SizeLimits::visible(self, own).encode(out);
+        self.encode_optional(&SizeLimits::visible(self, own), version, out);
     }
 
     fn encode_topology(&self, out: &mut Vec<u8>) {
@@ -141,6 +154,7 @@ impl ClusterMap {
             shards: decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?.into(),
             security: Security::decode(&mut r)?.map(Arc::new),
             size_limits: SizeLimits::decode(&mut r)?,
+            owner_histories: decode_histories(&mut r)?,
         };
         r.finish()?;
         map.validate()?;
@@ -165,6 +179,8 @@ impl ClusterMap {
         ensure(self.keyspaces.is_sorted_by(|a, b| a.id < b.id), "order of keyspaces", 0)?;
         ensure(self.pools.is_sorted_by(|a, b| a.id < b.id), "order of pools", 0)?;
         ensure(self.shards.is_sorted_by(|a, b| a.id < b.id), "order of shards", 0)?;
+        let may_have_histories = self.has_feature(Feature::PastOwners);
+        ensure(may_have_histories || self.owner_histories.is_empty(), "version with histories", self.version.into())?;
         for keyspace in &self.keyspaces {
             let pool = self.pool(keyspace.pool);
             ensure(pool.is_some() && keyspace.pool != META_POOL, "pool of a keyspace", u64::from(keyspace.pool))?;
@@ -284,6 +300,17 @@ pub(crate) fn decode_list<T>(
 ) -> Result<Vec<T>, WireError> {
     let count = r.count(what, min_bytes)?;
     r.items(count, decode_item)
+}
+
+/// Decodes the rest of the input.
+fn decode_histories(r: &mut Reader) -> Result<BTreeMap<ShardId, OwnerHistory>, WireError> {
+    let mut histories = BTreeMap::new();
+    while r.remaining() > 0 {
+        let shard = ShardId(r.u32()?);
+        ensure(histories.keys().next_back() < Some(&shard), "order of owner histories", shard.0.into())?;
+        histories.insert(shard, OwnerHistory::decode(r)?);
+    }
+    Ok(histories)
 }
 
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {

@@ -1,4 +1,4 @@
-//! The size limits of keyspaces, which are the last part of the cluster map (PROTOCOL.md §6.3).
+//! The size limits of keyspaces, which are an optional part of the cluster map (PROTOCOL.md §6.3).
 
 use super::encoding::{decode_list, decode_text, put_text};
 use super::topology::ClusterMap;
@@ -36,9 +36,9 @@ impl SizeLimits {
         limits
     }
 
-    /// Appends the limits to `out`, or nothing if there are none.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        if !self.bytes.is_empty() {
+    /// Appends the limits to `out`, or nothing if there are none and the map ends here.
+    pub(super) fn encode(&self, is_last: bool, out: &mut Vec<u8>) {
+        if !self.bytes.is_empty() || !is_last {
             encode_list(&Vec::from_iter(&self.bytes), out, |&(name, &bytes), out| {
                 put_text(name, out);
                 out.put_u64(bytes);
@@ -55,7 +55,7 @@ impl SizeLimits {
         let bytes = decode_list(r, "size limits", 9, |r| Ok((decode_text(r, "keyspace name")?, r.u64()?)))?;
         let full = decode_list(r, "full keyspaces", 4, |r| r.u32().map(KeyspaceId))?;
         let is_sorted = bytes.is_sorted_by(|a, b| a.0 < b.0) && full.is_sorted_by(|a, b| a < b);
-        ensure(is_sorted && !bytes.is_empty(), "order of size limits", 0)?;
+        ensure(is_sorted && (!bytes.is_empty() || r.remaining() > 0), "order of size limits", 0)?;
         Ok(SizeLimits { bytes: bytes.into_iter().collect(), full: full.into_iter().collect() })
     }
 }

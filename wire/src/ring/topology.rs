@@ -6,6 +6,7 @@ pub use super::shard_list::ShardList;
 
 use crate::access::Security;
 use crate::address::Address;
+use crate::eventual::history::{OwnerHistory, PastOwners};
 use crate::eventual::{EventualPool, EventualSetting};
 use crate::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits::VERSION;
@@ -13,7 +14,7 @@ use crate::protocol::Feature;
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
 use crate::ring::size_limits::SizeLimits;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -64,6 +65,8 @@ pub struct ClusterMap {
     pub security: Option<Arc<Security>>,
     /// The size limits. A client's copy has only those of the keyspaces whose usage its token may see.
     pub size_limits: SizeLimits,
+    /// The eventual shards whose owners have changed.
+    pub owner_histories: BTreeMap<ShardId, OwnerHistory>,
 }
 
 /// The settings that apply to all nodes of a cluster.
@@ -217,6 +220,7 @@ impl ClusterMap {
             version: nodes.iter().map(|node| node.versions.1).fold(VERSION, u16::min),
             security: None,
             size_limits: SizeLimits::default(),
+            owner_histories: BTreeMap::new(),
             cluster,
             epoch: 1,
             settings: ClusterSettings::default(),
@@ -253,6 +257,11 @@ impl ClusterMap {
     /// Returns the state of the pool of `shard`, if that pool exists and is eventual.
     pub fn eventual_pool(&self, shard: ShardId) -> Option<EventualPool> {
         self.pool(shard.pool())?.eventual
+    }
+
+    /// Returns the earlier sets of owners with which the quorums of `shard` must overlap.
+    pub fn past_owners(&self, shard: ShardId) -> &[PastOwners] {
+        self.owner_histories.get(&shard).map_or(&[], |history| &history.past)
     }
 
     /// Returns the number of replicas that each shard of `pool` should have now: the pool's replica count, or the

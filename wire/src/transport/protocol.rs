@@ -60,6 +60,8 @@ pub enum Feature {
     CachedReads,
     /// The condition that a key has stayed absent.
     AbsentSince,
+    /// The earlier owners of eventual shards in the map, and the stale revision in the messages of their replicas.
+    PastOwners,
 }
 
 impl Feature {
@@ -67,7 +69,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::Sweeps | Feature::MetaNotices | Feature::CachedReads => 13,
-            Feature::AbsentSince => 14,
+            Feature::AbsentSince | Feature::PastOwners => 14,
         }
     }
 }

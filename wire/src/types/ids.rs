@@ -26,7 +26,7 @@ pub struct StoreId {
 pub struct ReplicaId(pub u64);
 
 /// Identifies a member of a Raft group. Votes, acknowledgments and messages belong to a member, not to its store.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId {
     /// The store that hosts the replica.
     pub store: StoreId,

@@ -149,8 +149,11 @@ impl fmt::Display for Status {
                 "the key would exceed 64 siblings or 1 MiB; read it and write with the context, or remove elements"
             }
             Status::Underreplicated => "the write is stored on fewer than W nodes, and spreads later; do not repeat it",
-            Status::NoQuorum => "fewer than R replicas answered; check `kvctl status`, or lower R if it is above 1",
-            Status::ContextAhead => "the replica lacks additions that the context covers; read the key again",
+            Status::NoQuorum => {
+                "fewer than R (or W) replicas answered; check `kvctl status`, or lower the quorum; a node whose \
+                 replica was replaced may still be needed, until it returns or `kvctl node remove --force` gives it up"
+            }
+            Status::ContextAhead => "the replica lacks writes that the context covers; read the key again",
             Status::Overflow => "the counter would overflow a signed 64-bit integer",
             Status::PinLost => "the store no longer keeps the snapshot; take a new one",
             Status::Locked => "a transaction has locked the key; retry, and run `kvctl doctor` if this lasts",

@@ -9,9 +9,10 @@ use ringkv_wire::access::Security;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::AbortReason;
 use ringkv_wire::entry::EntryKind;
+use ringkv_wire::eventual::history::{OwnerHistory, PastOwners};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::{StatusHeader, StatusRequest};
 use ringkv_wire::msg::node::{decode_map_reply, encode_map_reply};
 use ringkv_wire::msg::pin::Refusal;
@@ -195,6 +196,26 @@ fn map_for_a_client_has_only_the_size_limits_that_its_token_may_see() {
         map.encode_for_client(&full, 12, Some(&token), &mut copy);
         let limits = ClusterMap::decode(copy.into()).unwrap().size_limits;
         assert_eq!((limits.bytes.len(), limits.full.len()), (visible, visible), "{grant}");
+    }
+}
+
+#[test]
+fn owner_histories_end_the_map_of_version_14() {
+    let plain = ClusterMap { version: 14, ..samples::map() };
+    let members = vec![MemberId { store: StoreId::new(2, 1), replica: ReplicaId(3) }];
+    let past = vec![PastOwners { revision: 5, size: 3, members, gone_revision: 7 }];
+    let owner_histories = [(ShardId(4), OwnerHistory { stale_revision: 6, past })].into();
+    let map = ClusterMap { owner_histories, ..plain.clone() };
+    let [mut start, mut full] = [Vec::new(), Vec::new()];
+    plain.encode(&mut start);
+    map.encode(&mut full);
+    let tail = "00000000 00000000 04000000 0600000000000000 01000000 0500000000000000 03 \
+                01000000 02000000 0100 0300000000000000 0700000000000000";
+    assert_eq!(ringkv_wire::hex::encode(&full[start.len()..]), tail.replace(' ', ""));
+    for (version, expected) in [(14, &map), (13, &plain)] {
+        let mut copy = Vec::new();
+        map.encode_for_client(&full, version, None, &mut copy);
+        assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version, ..expected.clone() }));
     }
 }
 

@@ -39,6 +39,7 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let splitting = names(map.splitting_shards());
     notes.extend((!splitting.is_empty()).then(|| format!("a split of {splitting} is running.")));
     notes.extend(undelivered_note(replies));
+    notes.extend(former_owner_note(map));
     notes.extend(pin_note(replies));
     notes.extend(locks::note(replies));
     notes.extend(restores::unfinished(map).map(|target| {
@@ -72,6 +73,15 @@ fn undelivered_note(replies: &Replies) -> Option<String> {
     let replicas = names(undelivered(replies).map(|(store, replica)| format!("{}@{store}", replica.shard)));
     let advice = "Keep their nodes running until the shards' owners have pulled their writes.";
     (!replicas.is_empty()).then(|| format!("former replicas hold undelivered writes: {replicas}. {advice}"))
+}
+
+/// Names the absent nodes for which eventual quorums wait, if there are any.
+fn former_owner_note(map: &ClusterMap) -> Option<String> {
+    let past = || map.owner_histories.values().flat_map(|history| &history.past);
+    let has_owned = |node: &NodeInfo| past().flat_map(|past| &past.members).any(|it| it.store.node == node.id);
+    let nodes = names(map.nodes.iter().filter(|node| node.state.is_absent() && has_owned(node)).map(|node| node.id));
+    let advice = "Start them, or run `kvctl node remove --force` for those that are lost.";
+    (!nodes.is_empty()).then(|| format!("some eventual quorums, such as R = N, still need {nodes}. {advice}"))
 }
 
 /// Describes a node that is draining, or that is down and has lost its replicas or its address.

@@ -18,6 +18,7 @@
 //! - `room` derives the disk space of each node.
 //! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
+//! - `past_owners` records the earlier owners of eventual shards, for as long as quorums must overlap with them.
 //! - `refusal` and `replicas` have what these modules share, and `invariants` checks each proposed map.
 
 mod commands;
@@ -26,6 +27,7 @@ mod health;
 mod invariants;
 mod keyspaces;
 mod moves;
+mod past_owners;
 mod recovery;
 mod refusal;
 mod repair;
@@ -388,6 +390,7 @@ impl Controller {
         if health.is_complete && !has_command && !has_reset {
             self.start_moves_and_splits(&health, next, out);
         }
+        past_owners::update(&self.map, next, &self.reports);
         self.health = health;
     }
 

@@ -104,7 +104,8 @@ impl<T> Hints<T> {
     /// Handles a message to [`HINT_HOLDER`] from `store`.
     pub fn on_message(&mut self, cx: &mut Step<'_, T>, store: StoreId, message: Message) {
         let Message { shard, from, id, body, .. } = message;
-        let reply = |body| Action::Send(store, Message { shard, from: HINT_HOLDER, to: from, id, body });
+        let reply =
+            |body| Action::Send(store, Message { shard, from: HINT_HOLDER, to: from, id, body, stale_revision: 0 });
         let sender = MemberId { store, replica: from };
         let delivery =
             self.delivery.as_mut().filter(|delivery| id == self.last_id && delivery.targets.contains(&sender));
@@ -230,7 +231,7 @@ impl<T> Hints<T> {
         for target in &targets {
             let id = self.last_id;
             let body = Body::Replicate(objects.clone());
-            let message = Message { shard, from: HINT_HOLDER, to: target.replica, id, body };
+            let message = Message { shard, from: HINT_HOLDER, to: target.replica, id, body, stale_revision: 0 };
             cx.out.actions.push(Action::Send(target.store, message));
         }
         self.delivery = Some(Delivery { targets, hints });

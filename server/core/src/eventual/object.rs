@@ -9,7 +9,7 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
 use ringkv_wire::eventual::object::{Item, Marker, Object};
 use ringkv_wire::eventual::request::{Attempt, Update};
-use ringkv_wire::limits::{CONTEXT_ACTORS_MAX, MARKERS_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
+use ringkv_wire::limits::{MARKERS_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
 use ringkv_wire::status::Status;
 
 /// The bytes that each item after the first counts toward [`OBJECT_BYTES_MAX`], besides its value.
@@ -85,14 +85,13 @@ fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
 
 /// Returns `object` after `update`, as the write `dot` with `precedence`, on a replica that reflects `seen`.
 ///
-/// The update must fit the object's type, and `dot` must be the next one of its actor.
+/// The update must fit the object's type, and `dot` must be the next one of its actor, and beyond the object's clock.
 ///
 /// # Errors
 /// - [`Status::Expired`] if the client has cancelled the attempt.
 /// - [`Status::ObjectFull`] if the write grows the object beyond [`SIBLINGS_MAX`] siblings or [`OBJECT_BYTES_MAX`].
-/// - [`Status::ContextAhead`] if the context of a removal covers writes that the replica lacks.
+/// - [`Status::ContextAhead`] if the context covers writes that the replica lacks.
 /// - [`Status::Overflow`] if the counter would leave the range of an `i64`.
-/// - [`Status::BadContext`] if a context names writes that the actor has not made yet.
 pub fn apply(
     object: &Object,
     (update, attempt): (&Update, &Attempt),
@@ -100,6 +99,11 @@ pub fn apply(
     precedence: Precedence,
     seen: &VersionVector,
 ) -> Result<Object, Status> {
+    // A context that the replica cannot verify may be forged. In the clock, it would cover writes that are yet to come.
+    let is_known = |dot: &Dot| object.clock.covers(*dot) || seen.covers(*dot);
+    if update.context().is_some_and(|context| !context.clock().dots().iter().all(is_known)) {
+        return Err(Status::ContextAhead);
+    }
     let mut next = object.clone();
     // The item of a counter also holds earlier increments, so it cannot be cancelled.
     let cancels =
@@ -133,9 +137,6 @@ pub fn apply(
         }
         // The context must not enter the clock, because it also covers the other elements.
         Update::Remove(element, context) => {
-            if !context.clock().dots().iter().all(|&dot| object.clock.covers(dot) || seen.covers(dot)) {
-                return Err(Status::ContextAhead);
-            }
             next.items.retain(|item| item.value.as_ref() != Some(element) || !context.clock().covers(item.dot));
             None
         }
@@ -149,12 +150,6 @@ pub fn apply(
             Some(item(&Bytes::copy_from_slice(&total.to_le_bytes())))
         }
     };
-    let actors_max = (CONTEXT_ACTORS_MAX / 16).max(object.clock.dots().len());
-    // Only a forged context can cover the dot, and the other replicas would then discard the write. Invented actors
-    // must leave room for those that other coordinators accept at the same time.
-    if next.clock.covers(dot) || next.clock.dots().len() > actors_max {
-        return Err(Status::BadContext);
-    }
     next.clock.add(dot);
     if let Some(added) = added {
         next.items.insert(next.items.partition_point(|item| item.dot < dot), added);

@@ -290,12 +290,16 @@ impl<T> Replica<T> {
     fn on_request(&mut self, cx: &mut Step<'_, T>, client: ClientRequest<T>, locals: Vec<Local>) {
         let (resolve, quorum) = match self.admit(cx.map, &client.request, &client.keys) {
             Ok(admitted) => admitted,
+            // The owners are about to pull from the former ones.
+            Err(Status::NoQuorum) if self.reaches_past_owners(cx) => {
+                return cx.out.actions.push(Action::Reply(client.token, Err(Status::Busy)));
+            }
             Err(status) => return cx.out.actions.push(Action::Reply(client.token, Err(status))),
         };
         match client.request.operations {
-            Operations::Scan(page) => self.start_page(cx, client.token, *page, (client.request.keyspace, quorum)),
+            Operations::Scan(page) => self.start_page(cx, client.token, *page, (client.request.keyspace, quorum.size)),
             Operations::Update(_) => self.start_write(cx, client, locals, (resolve, quorum)),
-            _ => self.start_read(cx, client, locals, (resolve, quorum)),
+            _ => self.start_read(cx, client, locals, (resolve, quorum.size)),
         }
         if !self.writes.is_empty() || !self.reads.is_empty() {
             self.requests_due_ns = self.requests_due_ns.min(cx.now.boot_ns + REQUEST_TICK_NS);
@@ -316,8 +320,9 @@ impl<T> Replica<T> {
                 return self.on_replicate(cx, (from, id), objects, locals).then_some(message);
             }
             Body::Page { .. } => return self.on_page(cx, from, message, locals),
-            Body::Stored { counts } => self.on_stored(cx, from, id, counts),
+            Body::Stored { counts } => self.on_stored(cx, (from, id), counts, message.stale_revision),
             Body::Compare(keys) => self.on_compare(cx, (from, id), &keys, locals),
+            Body::Differences { .. } if self.abort_stale_read(cx, id, message.stale_revision) => {}
             Body::Differences { compared, objects } => self.on_differences(cx, (from, id), compared, objects),
             Body::Refused => {
                 self.on_write_refused(cx, from, id);
@@ -412,7 +417,9 @@ impl<T> Replica<T> {
     }
 
     fn message(&self, (to, id): (MemberId, u64), body: Body) -> Action<T> {
-        Action::Send(to.store, Message { shard: self.shard, from: self.me.replica, to: to.replica, id, body })
+        let stale_revision = self.membership.stale_revision;
+        let message = Message { shard: self.shard, from: self.me.replica, to: to.replica, id, body, stale_revision };
+        Action::Send(to.store, message)
     }
 
     fn refuse(&self, cx: &mut Step<'_, T>, (to, id): (MemberId, u64)) {

@@ -110,6 +110,7 @@ pub fn meta() -> Vec<Vec<u8>> {
         incoming: vec![(shard, 1, 2)],
         damaged: vec![(shard, ReplicaId(3))],
         has_undelivered: true,
+        pulls: None,
         space: Some(ringkv_wire::msg::meta::SpaceReport { free_bytes: 1 << 30, ..Default::default() }),
         awaits_redundancy: true,
         is_unreliable: true,

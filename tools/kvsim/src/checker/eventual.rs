@@ -7,7 +7,7 @@
 //!
 //! - `history` has the writes and the calls of one key, and `replica` everything that one replica has logged.
 //! - `writes`, `entries`, `hints` and `lifecycle` check the events of the stores, and `messages` the bytes they send.
-//! - `calls` checks the clients' results, and `audit` the state after the last fault.
+//! - `calls` and `overlap` check the clients' results, and `audit` the state after the last fault.
 //!
 //! Each violation starts with the name of a property:
 //!
@@ -22,7 +22,7 @@
 //! | `Resurrection` | every log entry and read | No superseded item is present, and none returns to a replica that has dropped it. |
 //! | `Dot before sync` | every message and reply | A dot leaves its store only after the disk has synced it. |
 //! | `Missing copies` | every reply | The disks of as many nodes have held the write as the reply says. Hints count unless the write is strict. |
-//! | `Quorum overlap` | every read | If R + W > N, the read reflects each earlier strict write, unless a replica was unlisted without a hand-over since either coordinator's map. |
+//! | `Quorum overlap` | every read | If R + W > N, or both are the default, the read reflects each earlier strict write that an intact replica holds, whatever has become of the owners. |
 //! | `Wrong expiry` | every write and read | A TTL starts, is judged and leads to a deletion by the true time, unless a node has taken a wrong one. |
 //! | `Eventual scan` | every scan | Each key passes the checks of a read, and the rows are exactly the live values of those reads. |
 //! | `Premature purge` | every purge | The durable `seen` of every owner covers the tombstone. |
@@ -33,7 +33,7 @@
 //! | `Eventual divergence`, `Merkle mismatch`, `Stored object` | at the end | Without any read, all owners get equal objects and roots, which match their trees and logs. No hint, unlisted replica or object of a dropped keyspace remains. |
 //! | `Lost write`, `Counter out of range` | at the end | The owners reflect every acknowledged or durable write. A counter lies between its acknowledged increments and those plus the unknown ones. |
 //! | `Tombstone kept` | at the end | Every tombstone and expired value is purged, unless no `seen` covers one of its dots because a replica was lost. |
-//! | `Eventual unavailability` | at the end | Reads and writes then succeed with R = W = N, or with R = W = 1 while a disk is still corrupt. |
+//! | `Eventual unavailability` | at the end | Once the wiped nodes are removed, no earlier set of owners remains. Reads and writes then succeed with R = W = N, or with R = W = 1 while a disk is still corrupt. |
 
 mod audit;
 mod calls;
@@ -43,6 +43,7 @@ mod history;
 mod hooks;
 mod lifecycle;
 mod messages;
+mod overlap;
 mod replica;
 mod retries;
 mod write_set;
@@ -53,7 +54,7 @@ pub(crate) use calls::PendingEventual;
 
 use hints::HintLog;
 use history::KeyHistory;
-use lifecycle::Overlap;
+use overlap::Sizes;
 use replica::ReplicaLog;
 use ringkv_wire::eventual::clock::Actor;
 use ringkv_wire::eventual::object::ObjectKey;
@@ -80,7 +81,8 @@ pub(super) struct Eventual {
     replicas: BTreeMap<ReplicaKey, ReplicaLog>,
     hints: BTreeMap<Dir, HintLog>,
     actors: BTreeMap<Actor, Author>,
-    overlaps: BTreeMap<ShardId, Overlap>,
+    /// The sizes of each shard by epoch.
+    sizes: BTreeMap<ShardId, BTreeMap<u64, Sizes>>,
     /// The stores whose present and future tables may be corrupt.
     unreliable: BTreeSet<StoreId>,
     /// The number of events so far. It orders the stops and the ends of replicas.
@@ -102,7 +104,7 @@ struct Author {
 
 impl Eventual {
     pub(super) fn new(map: Arc<ClusterMap>) -> Eventual {
-        let (store_maps, keys, replicas, hints, actors, overlaps, unreliable, violations, counted) = Default::default();
+        let (store_maps, keys, replicas, hints, actors, sizes, unreliable, violations, counted) = Default::default();
         let (replaced_maps, now, now_ns) = Default::default();
         Eventual {
             map,
@@ -114,7 +116,7 @@ impl Eventual {
             replicas,
             hints,
             actors,
-            overlaps,
+            sizes,
             unreliable,
             now,
             violations,

@@ -8,8 +8,9 @@
 use super::Checker;
 use crate::world::net::Machine;
 use ringkv_session::{Call, Cause, Command, Completion, Error, EventualCall, EventualOp};
+use ringkv_wire::eventual::history::PastOwners;
 use ringkv_wire::eventual::request::Update;
-use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId};
+use ringkv_wire::ids::{KeyspaceId, MemberId, NodeId, ShardId};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
@@ -154,11 +155,33 @@ impl Promise {
         };
         // An owner that has failed and left still counts, so that the quorums overlap with earlier ones.
         let majority = map.eventual_pool(shard.id)?.majority();
-        let quorum = call.quorum.or(default_quorum).unwrap_or(majority);
-        // A newcomer coordinates only after the hand-over, and a leaver only before. Moves have a bound of their own.
+        let wanted = call.quorum.or(default_quorum);
+        let mut quorum = wanted.unwrap_or(majority);
+        if call.is_strict || call.update().is_none() {
+            let replicas = map.pool(shard.id.pool())?.replicas;
+            // The larger of R and W makes up for the owners beyond N.
+            let surplus = (shard.counted_owners().count() as u8).saturating_sub(replicas);
+            quorum += if wanted.is_some_and(|wanted| 2 * wanted >= replicas) { surplus } else { 0 };
+            if map.past_owners(shard.id).iter().any(|past| self.needs_past_owner(shard, past, wanted, replicas)) {
+                return None;
+            }
+        }
+        // A newcomer coordinates only after its move, and a leaver only before. Moves have a bound of their own.
         let is_moving = |node| shard.replicas.iter().any(|it| it.store.node == node && it.role != ReplicaRole::Staying);
         let has_coordinator = call.via.is_none_or(|node| self.is_sound(node) && !is_moving(node));
         (has_coordinator && self.has_quorum(map, shard, quorum.into())).then_some(shard.id)
+    }
+
+    /// Returns whether a quorum of `past` may consist of faulty and former owners alone, and be one with which a quorum
+    /// of `wanted` must overlap at this count of `replicas`.
+    fn needs_past_owner(&self, shard: &ShardInfo, past: &PastOwners, wanted: Option<u8>, replicas: u8) -> bool {
+        let is_faulty = |member: &MemberId| !self.is_sound(member.store.node);
+        let absent = past.members.iter().filter(|it| is_faulty(it) || shard.has_removed(**it)).count() as u8;
+        let may_be_quorum = match wanted {
+            Some(wanted) => absent + wanted > past.size.min(replicas),
+            None => 2 * absent > past.size || absent + replicas / 2 + 1 > past.size.max(replicas),
+        };
+        may_be_quorum && past.members.iter().any(is_faulty)
     }
 
     /// Returns whether each of `shards` that still exists has a sound majority.
@@ -198,10 +221,10 @@ impl Checker {
         Some(PromisedCall { description, shards, since_ns: promise.since_ns, demanded_bytes: promise.demanded_bytes })
     }
 
-    /// Returns whether `command` removes an element by a context whose writes no sound owner has.
+    /// Returns whether `command` has a context whose writes no sound owner has.
     fn needs_faulty_owner(&self, promise: &Promise, map: &ClusterMap, command: &Command) -> bool {
         let Command::Eventual(call) = command else { return false };
-        let Some(Update::Remove(_, context)) = call.update() else { return false };
+        let Some(context) = call.update().and_then(Update::context) else { return false };
         let owners = map.shard_of(call.keyspace, &call.key).into_iter().flat_map(ShardInfo::previous);
         let mut sound = owners.filter(|owner| promise.is_sound(owner.store.node));
         !sound.any(|owner| self.has_writes(owner.store, call.keyspace, &call.key, context.clock()))
@@ -266,7 +289,9 @@ fn is_answer(error: &Error, has_wrong_clocks: bool) -> bool {
     match error {
         Error::Rejected(failure) => match failure.cause {
             Cause::Replied(Status::TooLarge | Status::ObjectFull | Status::Overflow) => true,
-            // The context names an addition that has not spread yet.
+            // The operator has lowered N below the call's R or W.
+            Cause::Replied(Status::BadQuorum) => true,
+            // The context names a write that has not spread yet.
             Cause::Replied(Status::ContextAhead) => true,
             // The key holds a write from the future.
             Cause::Replied(Status::RetryUnsafe) => has_wrong_clocks,

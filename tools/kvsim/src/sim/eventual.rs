@@ -4,11 +4,13 @@ use super::{MS, Simulation};
 use crate::checker::eventual::{audit, find_divergence};
 use crate::workload::Caller;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
 use bytes::Bytes;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::request::Update;
+use ringkv_wire::msg::admin::Command;
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -29,8 +31,10 @@ impl Simulation {
         let find_missing = || Resolve::ALL.into_iter().find(|it| cluster.map().keyspace(&it.to_string()).is_none());
         let find_problem = || match find_missing() {
             Some(resolve) => Some(format!("the keyspace {resolve} cannot be created")),
-            None => find_divergence(&cluster),
+            None => find_divergence(&cluster).or_else(|| find_past_owners(&cluster)),
         };
+        let host = cluster.tool_host(cluster.net.add_machine(), self.harness_group);
+        exec.spawn(self.harness_group, remove_wiped_owners(cluster.clone(), AdminClient::new(host, cluster.seeds())));
         if !self.expect_by(exec.now_ns() + CONVERGE_TIMEOUT_NS, POLL_NS, find_problem) {
             return false;
         }
@@ -50,6 +54,28 @@ impl Simulation {
         let find_problem = || (!finished.get()).then(|| "the final eventual calls timed out".to_owned());
         self.expect_by(exec.now_ns() + CALLS_TIMEOUT_NS, 0, find_problem)
     }
+}
+
+/// Removes the wiped nodes for which quorums wait, as `kvctl status` advises. Only the operator knows of the wipe.
+async fn remove_wiped_owners(cluster: Rc<Cluster>, admin: AdminClient) {
+    let find_wiped = || {
+        let map = cluster.map();
+        let past = map.owner_histories.values().flat_map(|history| &history.past);
+        let mut nodes = past.flat_map(|past| &past.members).map(|member| member.store.node);
+        nodes.find(|&node| map.node(node).is_some() && cluster.index_of(node).is_none())
+    };
+    while let Some(node) = find_wiped() {
+        drop(admin.call(Command::ForceRemove(node)).await);
+        cluster.exec.sleep(POLL_NS).await;
+    }
+}
+
+/// Describes a shard whose quorums still depend on earlier owners. A damaged replica pulls nothing, and may keep those.
+fn find_past_owners(cluster: &Cluster) -> Option<String> {
+    let map = cluster.map();
+    let (shard, history) = map.owner_histories.iter().find(|(_, history)| !history.past.is_empty())?;
+    let is_intact = !cluster.nodes.iter().any(|node| node.is_corrupt());
+    is_intact.then(|| format!("Eventual unavailability: {shard} still has {history:?}"))
 }
 
 /// Reads all keys of a keyspace from all their owners, and writes another key to all its owners.

@@ -2,10 +2,12 @@
 
 mod anti_entropy;
 mod availability;
+mod contexts;
 mod dead_data;
 mod expiry;
 mod in_place;
 mod links;
+mod overlap;
 mod owners;
 mod purge;
 mod retries;

@@ -243,7 +243,7 @@ fn messages() -> impl Iterator<Item = Sample> {
     ];
     let round_trip: RoundTrip = |b| Message::decode(b).map(|message| encoded(|out| message.encode(out)));
     let samples = bodies.map(|(name, text, body)| {
-        let message = Message { shard: SHARD, from: FROM, to: TO, id: 0x42, body };
+        let message = Message { shard: SHARD, from: FROM, to: TO, id: 0x42, body, stale_revision: 0 };
         sample(name, &format!("MESSAGE {text}"), encoded(|out| message.encode(out)), round_trip)
     });
     samples.into_iter()

@@ -137,6 +137,7 @@ pub fn map() -> ClusterMap {
         version: 11,
         security: None,
         size_limits: Default::default(),
+        owner_histories: Default::default(),
         cluster: ClusterId(series(0x10)),
         epoch: 9,
         settings: ClusterSettings {

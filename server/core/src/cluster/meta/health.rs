@@ -544,7 +544,7 @@ impl Reports {
 
 /// Returns whether the `new` report of a store needs a pass. Sizes and the progress of transfers do not.
 fn has_news(old: &StoreReport, new: &StoreReport) -> bool {
-    let has_progressed = old.epoch != new.epoch || old.rewriting != new.rewriting;
+    let has_progressed = old.epoch != new.epoch || old.rewriting != new.rewriting || old.pulls != new.pulls;
     has_progressed || old.reset_token != new.reset_token || new.awaits_redundancy
 }
 

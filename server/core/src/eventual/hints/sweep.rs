@@ -116,7 +116,8 @@ impl<T> Hints<T> {
         let keys = hints.iter().map(|hint| (hint.key.clone(), hint.key.hash_with(&hint.object.to_bytes())));
         let body = Body::Compare(keys.collect());
         self.last_id += 1;
-        let message = Message { shard, from: HINT_HOLDER, to: owner.replica, id: self.last_id, body };
+        let message =
+            Message { shard, from: HINT_HOLDER, to: owner.replica, id: self.last_id, body, stale_revision: 0 };
         cx.out.actions.push(Action::Send(owner.store, message));
         self.due_ns = cx.now.boot_ns + REPLY_WAIT.ns(cx.commit_time);
         self.sweep.comparison = Some(Comparison { owner, hints, read_bytes });

@@ -25,8 +25,9 @@ impl<T> Replica<T> {
     }
 
     /// Returns the dot of the next write. A replica that may be an older copy first takes a new actor, because its old
-    /// one may have made that dot already.
-    pub(super) fn next_dot(&mut self, cx: &mut Step<'_, T>) -> Dot {
+    /// one may have made that dot already. So does one whose dot the key's `clock` covers, or all merges would drop the
+    /// write. An earlier release may have stored such a clock from a forged context.
+    pub(super) fn next_dot(&mut self, cx: &mut Step<'_, T>, clock: &VersionVector) -> Dot {
         let counter = self.journal.reserve(cx.out);
         if self.first_actor.is_none() {
             self.first_actor = Some(self.state().actor);
@@ -34,6 +35,9 @@ impl<T> Replica<T> {
             if !cx.is_confirmed && !self.membership.owners.is_empty() {
                 self.journal.state_mut().actor.0 = cx.random;
             }
+        }
+        if clock.get(self.state().actor) >= counter {
+            self.journal.state_mut().actor.0 = cx.random;
         }
         Dot { actor: self.state().actor, counter }
     }

@@ -7,6 +7,7 @@
 use super::Replica;
 use crate::eventual::step::Step;
 use ringkv_wire::eventual::clock::VersionVector;
+use ringkv_wire::eventual::history::PullReport;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::peer::Body;
 use ringkv_wire::ids::{MemberId, Now};
@@ -41,6 +42,15 @@ pub(super) struct Membership {
     pub owners: Vec<Owner>,
     /// The leaver that does not count toward R and W. It may be this replica.
     pub uncounted: Option<MemberId>,
+    /// Whether the map lets this replica count. A newcomer waits for the end of its move, so that the map knows every
+    /// set of owners that has formed quorums.
+    pub is_counted: bool,
+    /// The shard's last revision before the newest change of the owners that count.
+    pub stale_revision: u64,
+    /// The revision under which this replica has last pulled from each other one. It includes itself.
+    pub pulled: BTreeMap<MemberId, u64>,
+    /// The log entry that holds the last objects of those pulls.
+    pulled_index: u64,
     /// The log entry that completed this replica's part in the move of this revision.
     done_index: Option<u64>,
     /// The first revision under which this process knew the replica to be stopped.
@@ -95,6 +105,11 @@ impl<T> Replica<T> {
         membership.owners = others.map(owner).collect();
         membership.uncounted = info.uncounted_leaver().map(ReplicaInfo::member);
         membership.role = cx.map.replica_on(info, me.store).filter(|info| info.id == me.replica).map(|info| info.role);
+        membership.is_counted = info.counted_owners().any(|owner| owner.member() == me);
+        membership.stale_revision = cx.map.owner_histories.get(&self.shard).map_or(0, |it| it.stale_revision);
+        let past = cx.map.past_owners(self.shard);
+        membership.pulled.retain(|&it, _| !info.has_removed(it) || past.iter().any(|past| past.members.contains(&it)));
+        membership.pulled.insert(me, info.revision);
         membership.offer_due_ns = if membership.role.is_none() { 0 } else { u64::MAX };
         membership.done_index.take_if(|_| is_new_revision);
         let newcomer = membership.with_role(ReplicaRole::Joining).map(|owner| owner.member.replica.0);
@@ -157,6 +172,12 @@ impl<T> Replica<T> {
 
     /// Moves on after a complete pull from `source`.
     pub(super) fn on_pull_completed(&mut self, cx: &Step<'_, T>, source: MemberId, hand_over: bool) {
+        // A source that has stopped acknowledges nothing more under this revision.
+        let revision = self.membership.revision + u64::from(hand_over);
+        if self.membership.pulled.get(&source) < Some(&revision) {
+            self.membership.pulled.insert(source, revision);
+            self.membership.pulled_index = self.journal.last_index();
+        }
         let membership = &self.membership;
         let is_new = membership.role == Some(ReplicaRole::Joining) || self.state().phase == Phase::CatchingUp;
         let is_done = match self.leaver_to_relieve() {
@@ -181,6 +202,13 @@ impl<T> Replica<T> {
     pub fn settled_revision(&self) -> Option<u64> {
         let is_durable = self.membership.done_index.is_some_and(|index| index <= self.journal.durable_index());
         (is_durable && !self.is_damaged()).then_some(self.membership.revision)
+    }
+
+    /// Returns the durable pulls, by which the meta leader learns that past owners no longer matter.
+    pub fn pull_report(&self) -> PullReport {
+        let is_durable = self.membership.pulled_index <= self.journal.durable_index();
+        let sources = self.membership.pulled.clone().into_iter().filter(|_| is_durable).collect();
+        PullReport { shard: self.shard, replica: self.me.replica, sources }
     }
 
     /// Returns the age of the oldest of the last pulls from the other owners.

@@ -1,4 +1,8 @@
-//! Admits client requests, and counts the owners that have answered one.
+//! Admits client requests, sizes their quorums, and counts the owners that have answered.
+//!
+//! Two quorums overlap if each leaves out fewer replicas than the other has. A read and a strict write obey this rule
+//! for the present owners, and for each earlier set of them in the map. A member of an earlier set is not left out if
+//! the coordinator has pulled from it since: the coordinator has its writes, and it completes no quorum of that set.
 
 use super::Replica;
 use crate::eventual::step::Step;
@@ -16,6 +20,15 @@ use ringkv_wire::status::Status;
 const RESEND_NS: u64 = 500_000_000;
 /// Delay before a request is sent again to an owner that has refused it, ns.
 const REFUSED_NS: u64 = 100_000_000;
+
+/// The R or W of one request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Quorum {
+    /// The number that the request or its keyspace names. `None` is a majority.
+    pub wanted: Option<u8>,
+    /// The number of replicas that must answer.
+    pub size: u8,
+}
 
 /// Another owner, as one request sees it.
 #[derive(Debug)]
@@ -62,7 +75,7 @@ impl<T> Replica<T> {
         match self.state().phase {
             Phase::Stopped => Err(Status::Moved),
             _ if !self.is_listed() => Err(Status::Moved),
-            Phase::Established if !self.has_untrusted_state() => Ok(()),
+            Phase::Established if self.membership.is_counted && !self.has_untrusted_state() => Ok(()),
             _ => Err(Status::Starting),
         }
     }
@@ -78,7 +91,7 @@ impl<T> Replica<T> {
         map: &ClusterMap,
         request: &Request,
         keys: &[ObjectKey],
-    ) -> Result<(Resolve, u8), Status> {
+    ) -> Result<(Resolve, Quorum), Status> {
         let Some(keyspace) = map.keyspaces.iter().find(|info| info.id == request.keyspace) else {
             // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
             let is_behind = request.header.epoch > map.epoch && request.keyspace >= map.next_keyspace;
@@ -92,20 +105,57 @@ impl<T> Replica<T> {
             return Err(Status::BadQuorum);
         }
         let shard = map.shard(self.shard).ok_or(Status::Moved)?;
-        // Two majorities of one overlap only if both include the owner that stays.
-        let needs_staying_owner = self.membership.role != Some(ReplicaRole::Staying)
-            && self.membership.owners.iter().any(|owner| owner.role == ReplicaRole::Staying);
-        // A coordinator always counts its own copy, so the uncounted leaver needs one more.
-        let is_uncounted = self.membership.uncounted == Some(self.me);
-        let majority = || (eventual.majority_of(shard) + u8::from(is_uncounted)).max(1 + u8::from(needs_staying_owner));
         let default = match request.operations {
-            Operations::Inspect(_) => return Ok((setting.resolve, 1)),
-            Operations::Get(_) | Operations::Scan(_) if setting.read_quorum.is_none() => majority(),
-            Operations::Get(_) | Operations::Scan(_) => eventual.read_quorum(setting, shard),
-            Operations::Update(_) => setting.write_quorum.unwrap_or_else(majority),
+            Operations::Inspect(_) => return Ok((setting.resolve, Quorum { wanted: None, size: 1 })),
+            Operations::Update(_) => setting.write_quorum,
+            _ => setting.read_quorum.map(|_| eventual.read_quorum(setting, shard)),
         };
         self.check_serving()?;
-        Ok((setting.resolve, request.quorum.unwrap_or(default)))
+        let wanted = request.quorum.or(default);
+        let size = match request.operations {
+            Operations::Update(_) if !request.is_strict => wanted.unwrap_or_else(|| eventual.majority_of(shard)),
+            _ => self.overlapping_size(map, wanted).ok_or(Status::NoQuorum)?,
+        };
+        Ok((setting.resolve, Quorum { wanted, size }))
+    }
+
+    /// Returns the number of owners with which a quorum of `wanted` overlaps the quorums of all sets of owners, or
+    /// `None` if that takes a former owner.
+    pub(super) fn overlapping_size(&self, map: &ClusterMap, wanted: Option<u8>) -> Option<u8> {
+        let shard = map.shard(self.shard)?;
+        let pool = map.pool(self.shard.pool())?;
+        let majority = pool.eventual?.majority_of(shard);
+        let owners = shard.counted_owners().count() as u8;
+        // Returns how many members of a set of this size the quorum may leave out.
+        let slack_of = |size: u8| match wanted {
+            // A majority must meet the majorities of the set, and each quorum that exceeds the replica count with it.
+            None => (size / 2).min(size.max(owners).max(pool.replicas).saturating_sub(majority)),
+            // R + W > N must hold for a set of more than N too. The larger of the two quorums makes up for the surplus.
+            Some(quorum) if quorum >= pool.replicas.div_ceil(2) => size.min(pool.replicas).saturating_sub(quorum),
+            Some(quorum) => size.saturating_sub(quorum),
+        };
+        let mut size = wanted.unwrap_or(majority).max(owners - slack_of(owners));
+        for past in map.past_owners(self.shard) {
+            let slack = usize::from(slack_of(past.size));
+            let unseen =
+                past.members.iter().filter(|&member| self.membership.pulled.get(member) <= Some(&past.revision));
+            if unseen.clone().count() <= slack {
+                continue;
+            }
+            let former = unseen.filter(|&&member| shard.counted_owners().all(|owner| owner.member() != member)).count();
+            // If the former owners are gone, all present ones together have whatever is left.
+            if former > slack && past.gone_revision == 0 {
+                return None;
+            }
+            size = size.max(owners.saturating_sub(slack.saturating_sub(former) as u8));
+        }
+        Some(size)
+    }
+
+    /// Returns whether all members of the earlier sets of owners are up, or have left the cluster.
+    pub(super) fn reaches_past_owners(&self, cx: &Step<'_, T>) -> bool {
+        let mut members = cx.map.past_owners(self.shard).iter().flat_map(|past| &past.members);
+        members.all(|member| cx.map.node(member.store.node).is_none() || cx.is_live(member.store))
     }
 
     /// Returns this replica's role and the other owners. A request keeps them, even if the map changes meanwhile.

@@ -4,7 +4,7 @@
 //! answer is their merge, which the coordinator also sends to each replica that lacked a part of it.
 
 use super::objects::Stored;
-use super::quorum::{Target, count};
+use super::quorum::{Quorum, Target, count};
 use super::{ClientRequest, Replica};
 use crate::eventual::object::merge;
 use crate::eventual::step::{Action, Answer, Counters, Local, Step};
@@ -41,6 +41,8 @@ pub(super) struct PendingRead<T> {
     /// The log entry that holds the newest of the local objects.
     index: u64,
     quorum: u8,
+    /// The revision for which `quorum` and `targets` hold.
+    revision: u64,
     wait: super::QuorumWait,
     role: ReplicaRole,
     targets: Vec<Target>,
@@ -89,7 +91,7 @@ impl<T> Replica<T> {
     /// Admits a `get` whose R is 1. Returns `None` if a step would reject it or ask other owners. The caller checks the
     /// keys with [`Replica::owns`].
     pub fn begin_sole_read(&self, map: &ClusterMap, get: &Request) -> Option<SoleRead> {
-        let Ok((resolve, 1)) = self.admit(map, get, &[]) else { return None };
+        let Ok((resolve, Quorum { size: 1, .. })) = self.admit(map, get, &[]) else { return None };
         Some(SoleRead { resolve, durable_index: self.journal.durable_index(), keys: 0, keys_with_siblings: 0 })
     }
 
@@ -134,6 +136,7 @@ impl<T> Replica<T> {
             seen,
             index,
             quorum,
+            revision: self.membership.revision,
             wait,
             role,
             targets,
@@ -197,6 +200,15 @@ impl<T> Replica<T> {
             }
         }
         self.journal.after(index, self.message(from, Body::Differences { compared, objects }), cx.out);
+    }
+
+    /// Leaves the read `id` to a retry if it began under `stale_revision` or earlier. Returns whether it did.
+    pub(super) fn abort_stale_read(&mut self, cx: &mut Step<'_, T>, id: u64, stale_revision: u64) -> bool {
+        let is_stale = self.reads.get(&id).is_some_and(|read| read.revision <= stale_revision);
+        if is_stale {
+            cx.out.actions.extend(self.reads.remove(&id).map(|read| Action::Reply(read.token, Err(Status::Busy))));
+        }
+        is_stale
     }
 
     pub(super) fn on_differences(

@@ -4,7 +4,7 @@
 //! seems down gets its copy through a hint on another node. Anti-entropy delivers whatever is lost here.
 
 use super::objects::{Stored, Written};
-use super::quorum::{Target, count};
+use super::quorum::{Quorum, Target, count};
 use super::{ClientRequest, Replica};
 use crate::commit_time::Timeout;
 use crate::eventual::object::apply;
@@ -40,6 +40,10 @@ pub(super) struct PendingWrite<T> {
     /// The log entry that holds the last of the objects.
     index: u64,
     quorum: u8,
+    /// W as the request or its keyspace names it.
+    wanted: Option<u8>,
+    /// The revision for which `quorum` and `targets` hold.
+    revision: u64,
     is_strict: bool,
     wait: super::QuorumWait,
     /// The time at which the objects became durable here, boot ns.
@@ -77,7 +81,7 @@ impl<T> Replica<T> {
         cx: &mut Step<'_, T>,
         ClientRequest { token, request, keys, wait, validity_ns }: ClientRequest<T>,
         locals: Vec<Local>,
-        (resolve, quorum): (Resolve, u8),
+        (resolve, Quorum { wanted, size: quorum }): (Resolve, Quorum),
     ) {
         let Operations::Update(updates) = request.operations else { return };
         if validity_ns.is_some_and(|validity_ns| self.markers.is_late(cx.now.boot_ns, &validity_ns, &locals)) {
@@ -128,6 +132,8 @@ impl<T> Replica<T> {
             objects: written.objects,
             index: self.journal.last_index(),
             quorum,
+            wanted,
+            revision: self.membership.revision,
             is_strict: request.is_strict,
             wait,
             durable_ns: None,
@@ -180,9 +186,9 @@ impl<T> Replica<T> {
         packer: &mut Packer,
     ) -> Result<(Dot, Stored), Status> {
         debug_assert_eq!(self.check_serving(), Ok(()), "only an established owner may make a write");
-        let dot = self.next_dot(cx);
         let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
+        let dot = self.next_dot(cx, &before.clock);
         let new = apply(before, (&update, &attempt), dot, precedence, &self.state().seen)?;
         let new = Stored::new_in(self.without_settled_markers(new), packer);
         cx.out.counters.attempts_cancelled +=
@@ -222,6 +228,15 @@ impl<T> Replica<T> {
         let Some(durable_ns) = self.writes.get(&id).and_then(|write| write.durable_ns) else { return };
         let Some(mut write) = self.writes.remove(&id) else { return };
         assert!(write.index <= self.journal.durable_index(), "a dot must be durable before it leaves the store");
+        // The owners that know of the change no longer count for the old quorum.
+        if write.is_strict
+            && write.revision <= self.membership.stale_revision
+            && self.check_serving().is_ok()
+            && let Some(quorum) = self.overlapping_size(cx.map, write.wanted)
+        {
+            let (role, targets) = self.targets();
+            write = PendingWrite { quorum, revision: self.membership.revision, role, targets, ..write };
+        }
         let now_ns = cx.now.boot_ns;
         let copies = write.copies();
         let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER.ns(cx.commit_time);
@@ -286,12 +301,20 @@ impl<T> Replica<T> {
         cx.out.actions.push(self.message((to, id), Body::Hint { owner, objects: write.objects.clone() }));
     }
 
-    pub(super) fn on_stored(&mut self, cx: &mut Step<'_, T>, from: MemberId, id: u64, counts: bool) {
+    pub(super) fn on_stored(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        (from, id): (MemberId, u64),
+        counts: bool,
+        stale_revision: u64,
+    ) {
         let Some(write) = self.writes.get_mut(&id) else { return };
         if from.replica == HINT_HOLDER {
             write.hints.iter_mut().filter(|hint| hint.holder == from.store).for_each(|hint| hint.expires_ns = None);
         } else if let Some(target) = write.targets.iter_mut().find(|target| target.member == from) {
-            target.has_counted |= counts;
+            // The present owners may have pulled from the sender before it got this write.
+            let is_stale = write.is_strict && write.revision <= stale_revision;
+            target.has_counted |= counts && !is_stale;
             // A newcomer may count soon.
             target.on_refused(cx);
         }

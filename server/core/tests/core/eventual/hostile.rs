@@ -160,7 +160,14 @@ fn run(seed: u64, map: &ClusterMap) {
         replica.tick(&mut cx);
         let (store, id) =
             random.pick(&[&asked[asked.len().saturating_sub(2)..], &[(shard.replicas[1].store, 1)]].concat());
-        let message = Message { shard: shard.id, from: me.replica, to: me.replica, id, body: random.body(map) };
+        let message = Message {
+            shard: shard.id,
+            from: me.replica,
+            to: me.replica,
+            id,
+            body: random.body(map),
+            stale_revision: step % 3,
+        };
         hints.on_message(&mut Step { out: &mut Effects::<()>::default(), ..cx }, store, message.clone());
         let request = ClientRequest::new((), random.request(map), now, 0, Default::default());
         let input = if step % 8 == 0 { Input::Client(request) } else { Input::Peer(store, message) };
@@ -211,7 +218,14 @@ fn owner_completes_no_quorum_for_a_coordinator_that_was_removed() {
         let mut cx = context(Now { boot_ns: 0, wall_ms: 1 }, 0, &map, out);
         let mut replica = first_owner(&mut cx);
         for body in [Body::Replicate(Vec::new()), Body::Compare(Vec::new())] {
-            let message = Message { shard: map.shards[0].id, from: from.replica, to: listed.replica, id: 1, body };
+            let message = Message {
+                shard: map.shards[0].id,
+                from: from.replica,
+                to: listed.replica,
+                id: 1,
+                body,
+                stale_revision: 0,
+            };
             replica.step(&mut cx, Input::Peer(from.store, message), Vec::new());
         }
         replica.journal_mut().seal(cx.out);
@@ -251,6 +265,55 @@ fn coordinator_that_is_removed_during_a_write_leaves_it_to_the_other_owners() {
         });
         assert_eq!(status, Some(expected));
     }
+}
+
+#[test]
+fn owner_with_newer_owners_completes_no_read_and_no_strict_write() {
+    let map = &map();
+    let shard = &map.shards[0];
+    let other = shard.replicas[1];
+    let get = (Operations::Get(vec!["a".into()]), Body::Differences { compared: 1, objects: Vec::new() });
+    let put = (Operations::Update(vec![("a".into(), Update::Assign(None))]), Body::Stored { counts: true });
+    for (call, is_strict, needs_overlap) in [(&get, false, true), (&put, true, true), (&put, false, false)] {
+        for stale_revision in [0, shard.revision] {
+            let (operations, body) = call.clone();
+            let now = Now { boot_ns: 0, wall_ms: 1 };
+            let out = &mut Effects::default();
+            let mut cx = context(now, 0, map, out);
+            let mut replica = first_owner(&mut cx);
+            let any = Generator(ChaCha8Rng::seed_from_u64(0)).request(map);
+            let request = Request { quorum: Some(2), is_strict, operations, ..any };
+            let request = ClientRequest::new((), request, now, 0, Default::default());
+            replica.step(&mut cx, Input::Client(request), vec![Local::Absent]);
+            replica.journal_mut().seal(cx.out);
+            replica.on_durable(&mut cx, replica.journal().last_index());
+
+            let reply = Message { shard: shard.id, from: other.id, to: other.id, id: 1, body, stale_revision };
+            replica.step(&mut cx, Input::Peer(other.store, reply), Vec::new());
+            let has_succeeded = out.actions.iter().any(|action| matches!(action, Action::Reply((), Ok(_))));
+            assert_eq!(has_succeeded, stale_revision == 0 || !needs_overlap, "{call:?}");
+        }
+    }
+}
+
+#[test]
+fn stored_clock_with_a_raised_counter_does_not_block_the_coordinator() {
+    let map = &map();
+    let now = Now { boot_ns: 0, wall_ms: 1 };
+    let out = &mut Effects::default();
+    let mut cx = context(now, 8, map, out);
+    let mut replica = first_owner(&mut cx);
+    let clock = VersionVector::from_iter([Dot { actor: Actor(7), counter: u64::MAX }]);
+    let stored = Object { clock, ..Object::new(Resolve::Lww) };
+
+    let operations = Operations::Update(vec![("a".into(), Update::Assign(Some("value".into())))]);
+    let any = Generator(ChaCha8Rng::seed_from_u64(0)).request(map);
+    let request = ClientRequest::new((), Request { quorum: Some(1), operations, ..any }, now, 0, Default::default());
+    replica.step(&mut cx, Input::Client(request), vec![Local::Found(stored.to_bytes(), 0)]);
+
+    let written = Object::decode(out.writes.pop().and_then(|write| write.2).expect("a write")).unwrap();
+    let at_other_owner = ringkv_core::eventual::merge(Some(&stored), &written, &VersionVector::EMPTY).0.unwrap();
+    assert_eq!(at_other_owner.values(), ["value"]);
 }
 
 #[test]

@@ -79,8 +79,8 @@ fn counter_refuses_overflow_but_can_return_from_it() {
 #[test]
 fn invented_contexts_are_refused() {
     let put = |context| write(&Object::new(Resolve::Siblings), Update::Replace(None, context), dot(1, 10));
-    assert_eq!(put(context([dot(1, 10)])), Err(Status::BadContext));
-    assert_eq!(put(context((2..1000).map(|actor| dot(actor, 1)))), Err(Status::BadContext));
+    assert_eq!(put(context([dot(1, 10)])), Err(Status::ContextAhead));
+    assert_eq!(put(context((2..1000).map(|actor| dot(actor, 1)))), Err(Status::ContextAhead));
 }
 
 #[test]

@@ -68,6 +68,7 @@ impl ClusterHandler<'_> {
             doubts_map: self.integrity.doubts(map),
             doubts_ids: self.integrity.lineage.doubts_ids(),
             has_undelivered: false,
+            pulls: None,
             space: self.wal.space_report(self.env, self.unlisted_bytes()),
             awaits_redundancy: !self.cluster.reporter.is_redundant,
             is_unreliable: self.env.is_unreliable()
@@ -79,7 +80,7 @@ impl ClusterHandler<'_> {
             clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),
         };
         if self.env.is_serving() {
-            self.shards.add_eventual_to_report(&mut report);
+            self.shards.add_eventual_to_report(map, &mut report);
         }
         report
     }

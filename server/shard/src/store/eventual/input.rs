@@ -219,11 +219,12 @@ impl EventualHandler<'_> {
     fn refuse_job(&mut self, Job { key, input, .. }: Job, status: Status) {
         match input {
             Input::Client(client) => self.send_eventual_reply(key.shard, client.token, Err(status)),
-            Input::Peer(store, Message { shard, from, to, id, body }) => {
+            Input::Peer(store, Message { shard, from, to, id, body, .. }) => {
                 let is_pull = matches!(body, Body::Begin { .. } | Body::GetLeaves { .. } | Body::Fetch { .. });
                 let is_request = is_pull || matches!(body, Body::Replicate(_) | Body::Hint { .. } | Body::Compare(_));
                 if is_request && id != 0 && store != self.env.config.id {
-                    self.send_replication(store, Message { shard, from: to, to: from, id, body: Body::Refused });
+                    let refusal = Message { shard, from: to, to: from, id, body: Body::Refused, stale_revision: 0 };
+                    self.send_replication(store, refusal);
                 }
             }
         }

@@ -7,9 +7,13 @@ use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::ring::topology::ClusterMap;
 
 impl Shards {
-    pub(crate) fn add_eventual_to_report(&self, report: &mut StoreReport) {
+    pub(crate) fn add_eventual_to_report(&self, map: &ClusterMap, report: &mut StoreReport) {
+        let watched = self.eventual.iter().filter(|(shard, _)| !map.past_owners(**shard).is_empty());
+        let pulls = watched.filter_map(|(_, state)| Some(state.replica.replica()?.pull_report()));
+        report.pulls = (!map.owner_histories.is_empty()).then(|| pulls.collect());
         for (&shard, state) in &self.eventual {
             let held = state.replica.journal().state();
             let Some(replica) = state.replica.replica().filter(|replica| replica.is_listed()) else {

@@ -249,7 +249,9 @@ fn between_stores(map: &ClusterMap, kind: Kind) -> Vec<(String, Vec<u8>, &'stati
         Kind::Greeting => vec![encoded(|out| ringkv_wire::msg::greeting::Greeting::default().encode(out))],
         Kind::Heartbeat => vec![encoded(|out| ringkv_wire::msg::heartbeat::StoreHeartbeat::default().encode(out))],
         Kind::Replication => {
-            vec![encoded(|out| peer::Message { shard, from, to, id: 1, body: peer::Body::Refused }.encode(out))]
+            vec![encoded(|out| {
+                peer::Message { shard, from, to, id: 1, body: peer::Body::Refused, stale_revision: 0 }.encode(out)
+            })]
         }
         Kind::Meta => {
             let security = Some(Security::founding(Token::generate([6; 32]).hash()).into());

@@ -12,11 +12,13 @@ use std::collections::BTreeMap;
 
 /// A call on an eventual keyspace that has started.
 pub struct PendingEventual {
-    key: ObjectKey,
+    pub(super) key: ObjectKey,
     op: EventualOp,
     is_strict: bool,
+    /// R or W, as the call or its keyspace names it.
+    pub(super) quorum: Option<u8>,
     /// The number of the checker's event.
-    started_at: u64,
+    pub(super) started_at: u64,
     started_ms: Option<(u64, u64)>,
     /// The epoch of each store's map at the start.
     epochs: BTreeMap<StoreId, u64>,
@@ -33,7 +35,10 @@ impl Eventual {
         }
         // A store with an older map still serves a dropped keyspace.
         let mut maps = std::iter::once(&self.map).chain(self.store_maps.values());
-        let shard = maps.find_map(|map| map.shard_of(call.keyspace, &call.key))?.id;
+        let (map, shard) = maps.find_map(|map| Some((map, map.shard_of(call.keyspace, &call.key)?.id)))?;
+        let setting = map.keyspace_by_id(call.keyspace).and_then(|keyspace| keyspace.eventual);
+        let is_write = call.update().is_some();
+        let quorum = call.quorum.or(setting.and_then(|it| if is_write { it.write_quorum } else { it.read_quorum }));
         let key = ObjectKey::new(call.keyspace, &call.key);
         let history = self.keys.entry(key.clone()).or_insert_with(|| KeyHistory::new(shard));
         if let EventualOp::Update(update) = &call.op {
@@ -43,7 +48,8 @@ impl Eventual {
         let is_strict = call.is_strict;
         let purged = history.purged.clone();
         let epochs = self.store_maps.iter().map(|(store, map)| (*store, map.epoch)).collect();
-        Some(PendingEventual { key, op, is_strict, started_at: self.now, started_ms: self.wall_ms, epochs, purged })
+        let started_at = self.now;
+        Some(PendingEventual { key, op, is_strict, quorum, started_at, started_ms: self.wall_ms, epochs, purged })
     }
 
     /// Checks the result of a call.
@@ -71,7 +77,8 @@ impl Eventual {
             let problem = format!("({}) is acknowledged as {:?}", describe_update(update), reply.dot);
             return Err(("Wrong write", format!("{problem}, which is not its write")));
         };
-        write.ack = Some(Ack { at: self.now, strict_copies: if call.is_strict { reply.copies } else { 0 } });
+        let is_strict = call.is_strict && reply.copies >= reply.quorum;
+        write.ack = Some(Ack { at: self.now, epoch: self.map.epoch, is_strict, quorum: call.quorum });
         if call.is_strict {
             let dot = write.dot;
             self.check_copies(reply.store, dot, reply.copies, false);
@@ -121,12 +128,7 @@ impl Eventual {
         if let Some(superseded) = found {
             return Err(("Resurrection", format!("returns {superseded}")));
         }
-        let must_overlap = history.select(|write| {
-            let Some(ack) = write.ack.filter(|ack| ack.at < call.started_at) else { return false };
-            let sum = usize::from(ack.strict_copies) + usize::from(reply.copies);
-            self.overlaps[&history.shard].is_promised(sum, epoch.min(write.epoch))
-        });
-        match must_overlap.without(&covered).without(&history.purged).first() {
+        match self.find_missed(call, (reply.store.node, epoch), &covered) {
             Some(n) => {
                 Err(("Quorum overlap", format!("reads {} replicas without {}", reply.copies, history.describe(n))))
             }

@@ -32,8 +32,12 @@ pub struct Write {
 pub struct Ack {
     /// The number of the checker's event.
     pub at: u64,
-    /// The number of replicas that have the write, or 0 if hints may have counted too.
-    pub strict_copies: u8,
+    /// The epoch of the newest map.
+    pub epoch: u64,
+    /// Whether the write has reached its W without hints.
+    pub is_strict: bool,
+    /// That W, unless it was the default.
+    pub quorum: Option<u8>,
 }
 
 /// The calls with one and the same update.

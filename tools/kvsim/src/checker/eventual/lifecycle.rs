@@ -7,52 +7,17 @@ use super::{Author, Dir, Eventual, ReplicaKey, is_listed, name};
 use ringkv_wire::eventual::clock::Actor;
 use ringkv_wire::eventual::log::{Phase, ReplicaState};
 use ringkv_wire::ids::MemberId;
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole};
 use ringkv_wire::version::index_of;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The history of a shard's owners, as far as it decides whether quorums must overlap.
-#[derive(Default)]
-pub struct Overlap {
-    /// The last epoch that has unlisted a replica without a hand-over to a successor.
-    broken_epoch: u64,
-    /// N in each epoch, or the number of owners if that is higher.
-    owners: BTreeMap<u64, usize>,
-}
-
-impl Overlap {
-    /// Returns whether quorums of `sum` replicas in total must overlap, if no coordinator's map is older than `epoch`.
-    pub fn is_promised(&self, sum: usize, epoch: u64) -> bool {
-        epoch >= self.broken_epoch && self.owners.range(epoch..).all(|(_, owners)| sum > *owners)
-    }
-}
-
 impl Eventual {
     /// Records the next committed map.
     pub(super) fn on_newest_map(&mut self, map: Arc<ClusterMap>) {
-        for shard in map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_some()) {
-            let is_broken = self.map.shard(shard.id).is_some_and(|old| !self.is_orderly(old, shard));
-            let wanted = map.pool(shard.id.pool()).map_or(0, |pool| usize::from(pool.replicas));
-            let overlap = self.overlaps.entry(shard.id).or_default();
-            overlap.owners.insert(map.epoch, wanted.max(shard.wanted().count()).max(shard.previous().count()));
-            if is_broken {
-                overlap.broken_epoch = map.epoch;
-            }
-        }
         self.mark_destroyed(|(store, epoch)| epoch < map.reset_epoch(store));
         self.map = map;
-    }
-
-    /// Returns whether a change of the owners unlists at most a stopped leaver that has an established successor.
-    fn is_orderly(&self, old: &ShardInfo, new: &ShardInfo) -> bool {
-        let is_in = |replica: &ReplicaInfo, role, phase| {
-            let log = self.replicas.get(&(old.id, replica.member()));
-            replica.role == role && log.is_some_and(|log| log.state(log.durable).phase == phase)
-        };
-        let has_successor = old.replicas.iter().any(|it| is_in(it, ReplicaRole::Joining, Phase::Established));
-        let mut unlisted = old.replicas.iter().filter(|old| new.replicas.iter().all(|it| it.member() != old.member()));
-        unlisted.all(|replica| has_successor && is_in(replica, ReplicaRole::Leaving, Phase::Stopped))
+        self.record_sizes();
     }
 
     fn fates(&mut self, is_affected: impl Fn(Dir) -> bool + Copy) -> impl Iterator<Item = &mut Fate> {

@@ -45,7 +45,8 @@ impl EventualKey {
         let keyspace = self.keyspace;
         let map = checker.newest_map();
         let begin = |key: Bytes| {
-            let get = Command::Eventual(Box::new(EventualCall::new(keyspace, key.clone(), EventualOp::Get)));
+            let get = EventualCall::new(keyspace, key.clone(), EventualOp::Get);
+            let get = Command::Eventual(Box::new(EventualCall { quorum: self.read_quorum, ..get }));
             let shard = map.shard_of(keyspace, &key)?.id;
             let call = checker.begin_eventual_call(&Call::new(get))?;
             Some((ObjectKey::new(keyspace, &key), KeyRead { shard, call, rows: None }))

@@ -27,6 +27,7 @@ struct Edits {
     client_rule: RefCell<Option<ClientRule>>,
     /// The node that receives no newer map.
     outdated: Cell<Option<NodeId>>,
+    are_maps_frozen: Cell<bool>,
     /// These two apply to the store that starts next.
     wal_edit: Cell<Option<WalEdit>>,
     sync_mode: Cell<Option<SyncMode>>,
@@ -45,7 +46,8 @@ impl Flaw for Edited {
     }
 
     fn drops(&self, kind: Kind) -> bool {
-        self.edits.outdated.get() == Some(self.node) && matches!(kind, Kind::Peer | Kind::Meta | Kind::MapReply)
+        let is_outdated = self.edits.are_maps_frozen.get() || self.edits.outdated.get() == Some(self.node);
+        is_outdated && matches!(kind, Kind::Peer | Kind::Meta | Kind::MapReply)
     }
 
     fn on_request(&self, request: &mut frame::Message) {
@@ -134,6 +136,11 @@ impl Stage {
     /// Keeps newer maps from `node`, as far as they come from other stores. `None` ends that.
     pub fn withhold_maps(&self, node: Option<NodeId>) {
         self.edits.outdated.set(node);
+    }
+
+    /// Keeps newer maps from all nodes, or ends that.
+    pub fn freeze_maps(&self, is_frozen: bool) {
+        self.edits.are_maps_frozen.set(is_frozen);
     }
 
     /// Plants a bug in the messages between eventual replicas.
