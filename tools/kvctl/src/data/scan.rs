@@ -130,6 +130,12 @@ impl ScanCommand {
 }
 
 impl Bounds {
+    /// Returns the name of an option whose value is empty, as from an unset variable.
+    pub fn empty_option(&self) -> Option<&'static str> {
+        let options = [("--prefix", &self.prefix), ("--start", &self.start), ("--end", &self.end)];
+        options.into_iter().find_map(|(name, key)| key.as_ref()?.as_bytes().is_empty().then_some(name))
+    }
+
     /// Returns the range, which has all keys if no bound is given.
     pub fn range(&self) -> KeyRange {
         let start = self.start.as_ref().map_or(&[][..], |start| start.as_bytes());

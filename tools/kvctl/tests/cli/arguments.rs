@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::harness::Output;
+use crate::harness::{Cluster, Output};
 
 fn kvctl(args: &[&str]) -> Output {
     Output::of(Command::new(env!("CARGO_BIN_EXE_kvctl")).args(args))
@@ -42,8 +42,6 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["keyspace", "alter", "a", "-r", "1", "--whole-pool"], "--replicas"),
         (vec!["--url", "redis://a", "status"], "cannot use --url"),
         (vec!["node", "--url", "ringkv://a", "list", "--seeds", "a:1"], "only one of"),
-        (vec!["del", "--prefix", ""], "would delete every key"),
-        (vec!["del", "--start", ""], "would delete every key"),
         (vec!["del", "--prefix", "()"], "expected a tuple"),
         (vec!["del", "a", ""], "0 bytes"),
         (vec!["del", "--prefix", "a", "--if-version", "1"], "exactly one key"),
@@ -88,4 +86,31 @@ fn error_on_a_closed_pipe_keeps_its_exit_code() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     command.args(["demo", "--replicas", "1"]).stdout(writer.try_clone().unwrap()).stderr(writer);
     assert_eq!(command.status().unwrap().code(), Some(2));
+}
+
+#[test]
+fn empty_argument_deletes_nothing() {
+    let cluster = Cluster::single();
+    cluster.put_keys();
+    for line in [
+        "del --start= --end x",
+        "del --start a --end=",
+        "del --start= --end=",
+        "del --start=",
+        "del --end=",
+        "del --prefix=",
+        "del --prefix key --keyspace=",
+        "--keyspace= del --prefix key",
+        "del --prefix key --url=",
+        "del --prefix key --use-context=",
+        "del --prefix key --seeds=",
+    ] {
+        assert_eq!(cluster.run(line).code, 2, "{line}");
+        let script = cluster.path("script");
+        std::fs::write(&script, line.replace('=', " ''")).unwrap();
+        let output = Output::of(cluster.command("shell").stdin(std::fs::File::open(script).unwrap()));
+        assert_eq!(output.code, 2, "{line}: {output:?}");
+    }
+    cluster.fails("del --start= --end x", 2, &["--start is empty"]);
+    assert_eq!(cluster.json("del --end x")["deleted"], 16);
 }

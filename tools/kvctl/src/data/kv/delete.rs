@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use clap::{ArgGroup, Args};
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
 use ringkv::internal::{ClientExt, Detail};
 use ringkv::request::Commit;
-use ringkv::{Client, IntoBytes, KeyRange};
+use ringkv::{Client, IntoBytes};
 use ringkv_process::errln;
 use ringkv_wire::command::{Action, Command, Condition, Step, StepResult, TtlChange};
 use ringkv_wire::limits::KEY_BYTES_MAX;
@@ -59,8 +59,12 @@ pub async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
     let DeleteArgs { keys, bounds, conditions, format, target, flags } = args;
     ensure!(keys.len() == 1 || conditions.any().is_none(), "a condition needs exactly one key; see `kvctl atomic`");
     ensure!(keys.len() == 1 || !flags.context.is_given(), "--context needs exactly one key");
-    let is_all = keys.is_empty() && bounds.range() == KeyRange::all();
-    ensure!(!is_all, "an empty prefix or start would delete every key; give one, or use `kvctl keyspace drop`");
+    if let Some(option) = bounds.empty_option() {
+        bail!(
+            "{option} is empty, so nothing was deleted; give a key, or leave out one bound for an open range. To \
+             delete every key, use `kvctl keyspace drop`"
+        );
+    }
     for bytes in keys.iter().map(|key| key.as_bytes().len()) {
         ensure!((1..=KEY_BYTES_MAX).contains(&bytes), ringkv::Error::from(Detail::KeySize { bytes }));
     }
