@@ -33,6 +33,7 @@ use ringkv_wire::status::Status;
 
 use cli::{context, shell};
 use cluster_args::ClusterArgs;
+use data::kv::lock::launcher;
 use data::{inspect, kv, scan, watch};
 use manage::{cluster, compact, keyspace, moves, node, plan, repair, split, verify};
 use monitor::scope::Scope;
@@ -329,6 +330,10 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 }
 
 async fn run(command: Command) -> anyhow::Result<ExitCode> {
+    // Only the holder may read the credential file, which can be a pipe.
+    if matches!(command, Command::Key(kv::KeyCommand::Lock(_))) && !launcher::is_holder() {
+        return launcher::run().await;
+    }
     if let Some(args) = command.cluster_args() {
         // A bad URL or credential file is an error of the arguments, also for a command that reports on the cluster.
         args.credential()?;

@@ -4,7 +4,7 @@ mod atomic;
 mod delete;
 mod eventual;
 mod get;
-mod lock;
+pub mod lock;
 mod ttl;
 
 use std::process::ExitCode;
@@ -119,8 +119,9 @@ pub enum KeyCommand {
     /// Run a program while holding a lock.
     ///
     /// kvctl renews the lock while the program runs, and releases it afterwards. The program finds the fencing token
-    /// in $RINGKV_LOCK_TOKEN, and the value of the lock's key in $RINGKV_LOCK_OWNER. If the lock is lost, the program
-    /// gets SIGTERM, and SIGKILL after 5 s.
+    /// in $RINGKV_LOCK_TOKEN, and the value of the lock's key in $RINGKV_LOCK_OWNER. The lock also covers the
+    /// program's background jobs. If it is lost, or a tenth of the TTL before it would expire, the program and all its
+    /// descendants get SIGTERM, and SIGKILL after that time. If kvctl is killed, they are killed too.
     #[command(after_help = lock::EXIT_CODES)]
     Lock(lock::LockArgs),
 }

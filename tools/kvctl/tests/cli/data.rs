@@ -2,6 +2,7 @@
 
 pub mod data_api;
 pub mod eventual;
+mod lock_processes;
 mod parts;
 pub mod read_levels;
 pub mod scans;

@@ -1,26 +1,27 @@
 //! `kvctl lock`: runs a program while it holds and renews a lock.
 
-#![expect(unsafe_code, reason = "handles signals, and runs code between fork and exec")]
+pub mod launcher;
+mod processes;
 
 use std::ffi::OsString;
-use std::future::poll_fn;
 use std::io::{self, IsTerminal};
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::CommandExt;
 use std::pin::pin;
-use std::process::{ExitCode, ExitStatus};
-use std::task::Poll;
-use std::time::Duration;
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
 use ringkv::{Client, Error, ErrorKind, Lock};
 use ringkv_process::errln;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 use serde_json::json;
-use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
+use tokio::time::{sleep, timeout};
 
-use super::{Key, KeyArgs, ttl};
+use self::launcher::Signals;
+use self::processes::{Process, signal_descendants};
+use super::{KeyArgs, ttl};
 use crate::cli::times::parse_duration;
 use crate::{EXIT_CONDITION_FAILED, EXIT_FAILED};
 
@@ -36,15 +37,17 @@ Exit codes: that of the program, or 128 plus the signal that ended it. Otherwise
   6         the lock was lost while the program ran
   126, 127  the program cannot be executed, or does not exist";
 
-/// The time between SIGTERM and SIGKILL after the lock is lost.
+/// The longest time between SIGTERM and SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(5);
+/// The longest time between two checks of the launcher and of the lock's expiry.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The arguments of `kvctl lock`.
 #[derive(Debug, Args)]
 pub struct LockArgs {
     #[command(flatten)]
     pub key: KeyArgs,
-    /// Time for which the lock outlives a crash of kvctl. Choose several seconds, so that it survives a failover.
+    /// Time for which the lock outlives its machine. Choose several seconds, so that it survives a failover.
     #[arg(long, default_value = "10s", value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
     ttl: Duration,
     /// Give up if the lock is still held after this time; 0s tries once [default: no limit].
@@ -55,85 +58,39 @@ pub struct LockArgs {
     command: Vec<OsString>,
 }
 
-/// The signals that would end kvctl. It passes them on to the program, and then releases the lock as usual.
-struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    /// Installs the handlers. A signal that is ignored, as under `nohup`, stays ignored for kvctl and the program.
-    fn listen() -> io::Result<Signals> {
-        let signals = [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].into_iter().filter(|&s| !is_ignored(s));
-        let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        signals.map(listen).collect::<io::Result<_>>().map(Signals)
-    }
-
-    async fn next(&mut self) -> Signal {
-        poll_fn(|cx| {
-            let received =
-                self.0.iter_mut().find_map(|(signal, source)| source.poll_recv(cx).is_ready().then_some(*signal));
-            received.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
+/// Starts the program below this process. On a terminal, it joins the process group of `launcher`, because another
+/// group could not read from the terminal.
+fn start(words: &[OsString], lock: &Lock, launcher: Pid) -> io::Result<Pid> {
+    let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
+    let mut command = Command::new(program);
+    command.args(arguments).env("RINGKV_LOCK_TOKEN", lock.token().to_string());
+    command.env("RINGKV_LOCK_OWNER", &*String::from_utf8_lossy(lock.owner()));
+    let foreground = Process::read(launcher).filter(|_| io::stdin().is_terminal());
+    command.process_group(foreground.map_or(0, |launcher| launcher.group));
+    launcher::adopt(&mut command)?;
+    // From now on, this process must outlive the launcher, to stop the program.
+    set_parent_process_death_signal(None)?;
+    Ok(Pid::from_child(&command.spawn()?))
 }
 
-fn is_ignored(signal: Signal) -> bool {
-    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only writes to it.
-    unsafe {
-        let mut action: libc::sigaction = std::mem::zeroed();
-        libc::sigaction(signal.as_raw(), std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
-    }
-}
-
-/// The running program.
-struct Program {
-    child: Child,
-    /// The program's own process group, through which signals also reach its children. A program on a terminal stays in
-    /// kvctl's group, because another group could not read from the terminal.
-    group: Option<Pid>,
-}
-
-impl Program {
-    fn start(words: &[OsString], lock: &Lock) -> io::Result<Program> {
-        let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
-        let mut command = Command::new(program);
-        let has_own_group = !io::stdin().is_terminal();
-        command.args(arguments).env("RINGKV_LOCK_TOKEN", lock.token().to_string());
-        command.env("RINGKV_LOCK_OWNER", &*String::from_utf8_lossy(lock.owner()));
-        if has_own_group {
-            command.process_group(0);
+/// Runs `work` only while `launcher` is not stopped, so that a suspended kvctl neither takes nor keeps the lock.
+async fn while_running<T>(launcher: Pid, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        if Process::read(launcher).is_some_and(|launcher| launcher.is_stopped) {
+            sleep(POLL_INTERVAL).await;
+        } else if let Ok(result) = timeout(POLL_INTERVAL, &mut work).await {
+            return result;
         }
-        // Nothing renews the lock after kvctl is killed, so the program must not outlive it.
-        // SAFETY: the closure makes one system call, and neither allocates nor locks.
-        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
-        let child = command.spawn()?;
-        Ok(Program { group: pid(&child).filter(|_| has_own_group), child })
-    }
-
-    fn signal(&self, signal: Signal) {
-        let _already_exited = match (self.group, pid(&self.child)) {
-            (Some(group), _) => kill_process_group(group, signal),
-            // The terminal sends these to the program too.
-            (None, Some(pid)) if signal != Signal::INT && signal != Signal::QUIT => kill_process(pid, signal),
-            (None, _) => Ok(()),
-        };
-    }
-
-    async fn stop(&mut self) {
-        self.signal(Signal::TERM);
-        let _ = tokio::time::timeout(STOP_GRACE, self.child.wait()).await;
-        self.signal(Signal::KILL);
-        let _ = self.child.wait().await;
     }
 }
 
-fn pid(child: &Child) -> Option<Pid> {
-    Pid::from_raw(child.id()?.try_into().ok()?)
-}
-
+/// Runs the holder; see [`launcher`].
 pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
+    let launcher = getppid().context("kvctl has no parent process")?;
     let client = args.key.target.connect_strong("lock").await?;
     let key = &args.key.key;
-    let lock = match acquire(&client, &args).await {
+    let lock = match while_running(launcher, acquire(&client, &args)).await {
         Ok(lock) => lock,
         Err(error) if error.kind() == ErrorKind::LockLost => {
             errln!("kvctl: lost the lock {key} before the program could start; raise --ttl");
@@ -156,9 +113,9 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
             json!({"key": key.to_string(), "token": lock.token(), "owner": String::from_utf8_lossy(lock.owner())})
         );
     }
-    let code = match Program::start(&args.command, &lock) {
-        Ok(program) => match supervise(program, &lock, signals, key).await? {
-            Some(status) => status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8,
+    let code = match start(&args.command, &lock, launcher) {
+        Ok(program) => match supervise(program, launcher, &lock, signals, &args).await? {
+            Some(code) => code,
             None => return Ok(ExitCode::from(EXIT_LOCK_LOST)),
         },
         Err(error) => {
@@ -193,24 +150,70 @@ async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock, Error> {
     }
 }
 
-/// Renews the lock until the program ends. Returns `None` after it has stopped the program, because the lock is lost.
+/// Renews the lock until the program and its background jobs have ended, and returns the program's exit code. Returns
+/// `None` after it has stopped them, because the lock is lost.
 async fn supervise(
-    mut program: Program,
+    program: Pid,
+    launcher: Pid,
     lock: &Lock,
     mut signals: Signals,
-    key: &Key,
-) -> io::Result<Option<ExitStatus>> {
-    let mut renewals = pin!(lock.keep_alive());
-    loop {
-        tokio::select! {
-            status = program.child.wait() => return status.map(Some),
-            signal = signals.next() => program.signal(signal),
-            Err(error) = &mut renewals => {
-                // The message comes second, because a write to standard error can block.
-                program.stop().await;
-                errln!("kvctl: stopped the program, because renewing {key} failed: {error}");
-                return Ok(None);
+    args: &LockArgs,
+) -> io::Result<Option<u8>> {
+    let mut exits = unix::signal(SignalKind::child())?;
+    let mut renewals = pin!(while_running(launcher, async { lock.keep_alive().await }));
+    let loss_grace = STOP_GRACE.min(args.ttl / 10);
+    let interval = POLL_INTERVAL.min(loss_grace / 4);
+    let mut code = None;
+    let mut job = None;
+    let mut loss: Option<String> = None;
+    let mut was_signalled = false;
+    let mut stopping_since: Option<Instant> = None;
+    while processes::reap(|pid, status| {
+        if pid == program {
+            code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
+        }
+    }) {
+        // The processes must be gone when the lock expires, so their grace period begins before that.
+        if lock.remaining() <= loss_grace + 2 * interval {
+            loss.get_or_insert_with(|| "no renewal succeeded within the TTL".into());
+        }
+        if stopping_since.is_none() && (loss.is_some() || (was_signalled && code.is_some())) {
+            signal_descendants(Signal::TERM, &[]);
+            stopping_since = Some(Instant::now());
+        }
+        let grace = if loss.is_some() { loss_grace } else { STOP_GRACE };
+        if getppid() != Some(launcher) || stopping_since.is_some_and(|since| since.elapsed() >= grace) {
+            signal_descendants(Signal::KILL, &[]);
+        } else if code.is_some() && stopping_since.is_none() {
+            job = find_job(job);
+            if job.is_none() {
+                break;
             }
         }
+        tokio::select! {
+            _ = exits.recv() => {}
+            () = sleep(interval) => {}
+            signal = signals.next() => {
+                was_signalled = true;
+                // A terminal sends these to the program too.
+                if !(io::stdin().is_terminal() && [Signal::INT, Signal::QUIT].contains(&signal)) {
+                    signal_descendants(signal, &[]);
+                }
+            }
+            Err(error) = &mut renewals, if loss.is_none() => loss = Some(error.to_string()),
+        }
     }
+    // The message comes last, because a write to standard error can block.
+    if let Some(cause) = &loss {
+        errln!("kvctl: stopped the program, because renewing {} failed: {cause}", args.key.key);
+    }
+    Ok(loss.is_none().then_some(code.unwrap_or(1) as u8))
+}
+
+/// Returns a background job of the program, preferably `known`. A daemon, which has its own session, is none.
+fn find_job(known: Option<Pid>) -> Option<Pid> {
+    let session = Process::read(getpid())?.session;
+    let is_job = |process: &Process| process.session == session;
+    let job = known.and_then(Process::read).filter(is_job);
+    job.or_else(|| processes::descendants(&[]).into_iter().find(is_job)).map(|job| job.pid)
 }
