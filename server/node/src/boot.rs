@@ -292,21 +292,13 @@ impl CoreLauncher<'_> {
 /// The kernel tears down a killed process's io_uring instances asynchronously, and they hold its sockets until then. A
 /// node that is restarted immediately would otherwise fail to bind its own port.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Length of the kernel's accept queue, which `net.core.somaxconn` may lower. After a restart, every peer and client of
-/// every store connects at once.
-const LISTEN_BACKLOG: i32 = 4096;
 
 /// Binds a non-blocking listener to `address`. Blocks and retries for up to `timeout` while the address is in use.
 fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeError> {
     let since = Instant::now();
     let mut logged = false;
     loop {
-        let listener = TcpListener::bind(address).and_then(|listener| {
-            rustix::net::listen(&listener, LISTEN_BACKLOG)?;
-            listener.set_nonblocking(true)?;
-            Ok(listener)
-        });
-        match listener {
+        match ringkv_process::listen(address) {
             Err(e) if e.kind() == io::ErrorKind::AddrInUse && since.elapsed() < timeout => {
                 if !logged {
                     tracing::info!("{address} is in use; retrying for up to {} s", timeout.as_secs());

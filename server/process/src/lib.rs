@@ -15,6 +15,29 @@ pub mod signals;
 pub mod stream;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+
+/// Binds a non-blocking listener to `address`, with the longest accept queue that `net.core.somaxconn` allows.
+///
+/// After a restart, all clients connect at once. Each that finds the usual queue of 128 full waits for at least 1 s.
+///
+/// # Errors
+/// Those of the operating system.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    rustix::net::listen(&listener, i32::MAX)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+/// Like [`listen`], for the current tokio runtime.
+///
+/// # Errors
+/// Those of the operating system.
+pub fn listen_async(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
+    tokio::net::TcpListener::from_std(listen(address)?)
+}
 
 /// Raises the soft limit on open files to the hard limit, and returns the resulting soft limit.
 ///

@@ -20,8 +20,7 @@ use kvproxy::tls::Acceptor;
 use kvproxy::workers::{Worker, new_runtime};
 use ringkv::internal::Endpoint;
 use ringkv_process::signals::{self, ShutdownSignals};
-use ringkv_process::{errln, log, stream};
-use tokio::net::TcpListener;
+use ringkv_process::{errln, listen_async, log, stream};
 use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
 
@@ -299,11 +298,11 @@ async fn run(args: ServeArgs, cluster: Option<Target>, stop: impl Future<Output 
     };
     let mut addresses = String::new();
     if let Some(address) = args.metrics {
-        let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+        let listener = listen_async(address).with_context(|| format!("cannot listen on {address}"))?;
         addresses = format!("metrics at http://{}/metrics\n", listener.local_addr()?);
         spawn_local(scrape::serve(listener, Rc::new(registry)));
     }
-    let listener = TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
+    let listener = listen_async(args.listen).with_context(|| format!("cannot listen on {}", args.listen))?;
     stream::print_detached(format!("{addresses}listening on {}\n", listener.local_addr()?));
     listener::serve(listener, &global, &workers, stop).await;
     Ok(())

@@ -1,13 +1,14 @@
 //! Tests of the proxy's standard streams and signals.
 
 use crate::harness::fake::FakeRedis;
-use crate::harness::{Client, spawn};
+use crate::harness::{Client, Proxy, spawn};
 use ringkv_testbed::{Port, Process, http_get, wait_until};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 use tempfile::NamedTempFile;
 
 /// Starts a proxy with the shell's `redirections` of its streams, and waits until it answers.
@@ -60,4 +61,18 @@ fn dropped_log_lines_are_a_metric() {
         let page = http_get(&metrics, "/metrics").unwrap();
         page.lines().any(|line| line.strip_prefix("kvproxy_log_lines_dropped_total ").is_some_and(|count| count != "0"))
     });
+}
+
+#[test]
+fn burst_of_connections_fits_in_the_accept_queues() {
+    let kernel_limit: usize = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
+    let redis = FakeRedis::start();
+    let proxy = Proxy::start(&["--redis", &redis.address.to_string(), "--metrics", "127.0.0.1:0"]);
+    proxy.process.signal(Signal::STOP);
+    for address in [proxy.address, proxy.metrics.unwrap()] {
+        // A closed connection stays in the queue until it is accepted.
+        for number in 0..kernel_limit.min(500) {
+            assert!(TcpStream::connect_timeout(&address, Duration::from_secs(10)).is_ok(), "connection {number}");
+        }
+    }
 }

@@ -13,7 +13,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeProfile};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::connection::{Connection, HELLO_TIMEOUT, Tls};
@@ -39,7 +39,7 @@ pub fn create_secrets(dir: &Path) -> anyhow::Result<Credential> {
 
 /// Listens at `seed` until all real nodes have asked to join. Returns their profiles, sorted by name.
 pub async fn await_meta_nodes(seed: SocketAddr, tls: Option<&Tls>) -> anyhow::Result<Vec<NodeProfile>> {
-    let listener = TcpListener::bind(seed).await.with_context(|| format!("cannot listen on {seed}"))?;
+    let listener = ringkv_process::listen_async(seed).with_context(|| format!("cannot listen on {seed}"))?;
     let mut profiles = BTreeMap::new();
     while profiles.len() < usize::from(META_NODES) {
         let (socket, _) = listener.accept().await?;

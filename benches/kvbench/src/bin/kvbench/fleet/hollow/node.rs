@@ -51,7 +51,7 @@ pub(super) struct Node {
 /// Joins the cluster unless the map lists the node, and then runs the node.
 pub(super) async fn run(shared: Rc<Shared>, profile: NodeProfile) -> anyhow::Result<()> {
     let address = profile.address.socket_addr().context("the node has no IP address")?;
-    let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let listener = ringkv_process::listen_async(address).with_context(|| format!("cannot listen on {address}"))?;
     let socket = UdpSocket::bind(address).await.with_context(|| format!("cannot bind UDP {address}"))?;
     let tls = profile.key.map(|_| Tls::load(&shared.spec.dir.join(TLS_DIR))).transpose()?;
     if let Some(tls) = &tls {
