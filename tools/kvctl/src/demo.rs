@@ -123,7 +123,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     ensure!(replicas >= 3, "--replicas must be at least 3: a smaller group cannot survive the loss of its leader");
     ensure!(!args.ui || usize::from(nodes) <= NODES_MAX, "--ui runs at most {NODES_MAX} nodes, but --nodes is {nodes}");
     let variant = match (args.scenario, args.kills, &args.input) {
-        _ if args.ui => Variant::Page(ui::bind(args.port).await?),
+        _ if args.ui => Variant::Page(ui::bind(args.port)?),
         (Some(Scenario::Cart), ..) => Variant::Cart,
         (_, Some(kills), _) => Variant::Kills(kills),
         (.., Some(path)) => Variant::Tour(Input::read(path)?),

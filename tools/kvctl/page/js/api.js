@@ -34,9 +34,12 @@ export async function poll(onChange) {
   for (let failures = 0; ; ) {
     const url = stateUrl();
     try {
-      const response = await fetch(url, { cache: 'no-cache', signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
-      if (!response.ok) throw new Error(`status ${response.status}`);
-      Object.assign(app, { state: extend(await response.json(), app.state), receivedMs: Date.now() });
+      const headers = { 'X-Ringkv-Token': app.token };
+      const response = await fetch(url, { headers, cache: 'no-cache', signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
+      app.isRefused = response.status === 403;
+      if (!response.ok && !app.isRefused) throw new Error(`status ${response.status}`);
+      const state = app.isRefused ? null : extend(await response.json(), app.state);
+      Object.assign(app, { state, receivedMs: Date.now() });
       failures = 0;
     } catch {
       failures += 1;

@@ -7,7 +7,9 @@ export const app = {
   receivedMs: 0,
   /** Whether the kvctl process that serves this page has stopped answering. */
   isServerGone: false,
-  /** The secret that the demo's controls need, from the fragment of the address. */
+  /** Whether that process has refused the token. */
+  isRefused: false,
+  /** The secret that each request needs, from the fragment of the address. */
   token: null,
   /** The IDs of the pool on the ring, and of the selected shard or node. */
   pool: null,
@@ -31,7 +33,7 @@ export function update(changes = {}) {
   document.dispatchEvent(new Event('update'));
 }
 
-export const hasControls = () => Boolean(app.state?.demo && app.token);
+export const hasControls = () => Boolean(app.state?.demo);
 
 /** Has screen readers speak `text`. */
 export function announce(text) {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ringkv::eventual::Resolve;
+use ringkv_process::listen_async;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -44,22 +45,21 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state that the page's requests share with the background tasks.
 struct Page {
-    token: String,
     demo: Arc<Demo>,
     checker: Checker,
     scenarios: Scenarios,
 }
 
 /// Opens the listener of the page.
-pub async fn bind(port: Option<u16>) -> anyhow::Result<TcpListener> {
+pub fn bind(port: Option<u16>) -> anyhow::Result<TcpListener> {
     if port.is_none()
-        && let Ok(listener) = TcpListener::bind(dashboard::DEFAULT_LISTEN).await
+        && let Ok(listener) = listen_async(dashboard::DEFAULT_LISTEN.parse()?)
     {
         return Ok(listener);
     }
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.unwrap_or(0)));
     let failed = |error| anyhow::anyhow!("cannot serve the page on {address}: {error}; pass another --port, or 0");
-    TcpListener::bind(address).await.map_err(failed)
+    listen_async(address).map_err(failed)
 }
 
 /// Serves the page until `stop`. The demo passes unless an acknowledged write was lost.
@@ -82,10 +82,10 @@ pub async fn run(
         args.nodes,
         demo.seeds.join(",")
     ));
-    let page = Arc::new(Page { token, demo: demo.clone(), checker, scenarios: Scenarios::default() });
+    let page = Arc::new(Page { demo: demo.clone(), checker, scenarios: Scenarios::default() });
     tokio::select! {
         () = stop => {}
-        never = demo.dashboard.serve(listener, Some(page.clone())) => match never {},
+        never = demo.dashboard.serve(listener, token, Some(page.clone())) => match never {},
         _ = async { tokio::join!(demo.watch_processes(), demo.remove_drained(), page.scenarios.run(&demo)) } => {}
         _ = async { tokio::join!(load::run(&demo.client), page.checker.run()) } => {}
     }
@@ -118,10 +118,6 @@ impl Page {
 }
 
 impl Controls for Page {
-    fn token(&self) -> &str {
-        &self.token
-    }
-
     fn state(&self) -> Value {
         let survey = self.demo.survey();
         let keyspaces = survey.map.keyspaces.iter().filter(|info| !checker::owns(&info.name)).map(|info| {

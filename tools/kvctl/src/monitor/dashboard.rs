@@ -42,7 +42,7 @@ pub struct DashboardArgs {
     /// The address of the page. Port 0 picks a free port.
     #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_LISTEN, value_parser = parse_listen)]
     listen: SocketAddr,
-    /// Allow a --listen address beyond loopback. Anyone who can connect sees the nodes and the hottest keys.
+    /// Allow a --listen address beyond loopback. The token and the hottest keys then travel unencrypted.
     #[arg(long)]
     insecure: bool,
     #[command(flatten)]
@@ -56,23 +56,24 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
     let DashboardArgs { listen, insecure, cluster } = args;
     if !insecure && !listen.ip().is_loopback() {
         bail!(
-            "{listen} is not a loopback address, and the page has no TLS or login: anyone who can connect sees the \
-             nodes and the hottest keys; listen on 127.0.0.1 or pass --insecure"
+            "{listen} is not a loopback address, and the page has no TLS: its token and the hottest keys would \
+             travel unencrypted; listen on 127.0.0.1 or pass --insecure"
         );
     }
     let seeds = cluster.seed_addresses()?;
     let stop = crate::listen_for_stop().context("cannot install the signal handlers")?;
-    let listener = bind(listen).await?;
-    let url = url(listener.local_addr().context("cannot read the address of the listener")?);
+    let listener = bind(listen)?;
+    let token = new_token();
+    let url = url(listener.local_addr().context("cannot read the address of the listener")?, &token);
     let silence = cluster.timeout_ms.map_or(SILENCE, |ms| Duration::from_millis(ms.into()));
     let dashboard = Dashboard::spawn(Settings { seeds, dialer, silence, slows_when_idle: true });
     // The JSON has one line, so that a script can read it while the command keeps running.
     crate::print_best_effort(match cluster.json {
-        true => serde_json::json!({ "url": url }).to_string(),
+        true => serde_json::json!({ "url": url, "token": token }).to_string(),
         false => format!("The dashboard is at {url} (read-only; Ctrl-C stops it)"),
     });
     tokio::select! {
-        never = dashboard.serve(listener, None) => match never {},
+        never = dashboard.serve(listener, token, None) => match never {},
         () = stop => Ok(ExitCode::SUCCESS),
     }
 }
@@ -84,8 +85,8 @@ fn parse_listen(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// Opens the listener of the page. The error names the address and a remedy.
-async fn bind(listen: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(listen).await.map_err(|error| {
+fn bind(listen: SocketAddr) -> anyhow::Result<TcpListener> {
+    ringkv_process::listen_async(listen).map_err(|error| {
         let cause = match error.kind() {
             io::ErrorKind::AddrInUse => "the port is in use, perhaps by another dashboard or demo".to_owned(),
             _ => error.to_string(),
@@ -95,11 +96,11 @@ async fn bind(listen: SocketAddr) -> anyhow::Result<TcpListener> {
 }
 
 /// Returns the URL at which a browser on this machine reaches a listener.
-fn url(mut address: SocketAddr) -> String {
+fn url(mut address: SocketAddr, token: &str) -> String {
     if address.ip().is_unspecified() {
         address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
-    format!("http://{address}/")
+    format!("http://{address}/#token={token}")
 }
 
 /// A running poller. It stops when the last clone is dropped.
@@ -123,9 +124,10 @@ impl Dashboard {
         Dashboard { shared, _poller: Arc::new(poller) }
     }
 
-    /// Serves the page. Dropping the future closes all connections. `controls` work only on a loopback listener.
-    pub async fn serve(&self, listener: TcpListener, controls: Option<Arc<dyn Controls>>) -> ! {
-        http::serve(listener, self.shared.clone(), controls).await
+    /// Serves the page, whose API needs `token`; see [`new_token`]. Dropping the future closes all connections.
+    /// `controls` work only on a loopback listener.
+    pub async fn serve(&self, listener: TcpListener, token: String, controls: Option<Arc<dyn Controls>>) -> ! {
+        http::serve(listener, self.shared.clone(), token, controls).await
     }
 
     /// Returns the map, the reports and the assessment behind the newest snapshot, once a seed has answered. The

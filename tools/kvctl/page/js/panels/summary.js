@@ -40,13 +40,13 @@ function notice(state) {
   if (app.isServerGone) {
     return box('bad', 'The kvctl process that serves this page does not answer.', old,
       state?.demo ? 'Run kvctl demo --ui again, and open the address that it prints.'
-        : 'The cluster itself may be fine. Run kvctl dashboard again.');
+        : 'The cluster itself may be fine. Run kvctl dashboard again, and open the address that it prints.');
+  }
+  if (app.isRefused) {
+    return box('bad', 'The token is missing or wrong.', 'Open the whole address that kvctl printed, with its #token.');
   }
   if (!state || (!state.cluster && !state.error)) return box('idle', 'Connecting to the cluster.', '');
   if (!state.is_reachable) return box('bad', 'The cluster is unreachable: no node answers.', old, state.error);
-  if (state.demo && !app.token) {
-    return box('idle', 'The controls are hidden.', 'Open the full address that the demo printed, with its #token.');
-  }
   return null;
 }
 

@@ -55,9 +55,6 @@ const HEADERS: [(&str, &str); 4] = [
 
 /// The demo's side of the page.
 pub trait Controls: Send + Sync + 'static {
-    /// Returns the secret that each `POST` must carry; see [`new_token`].
-    fn token(&self) -> &str;
-
     /// Returns the `demo` field of `/api/state`, without blocking.
     fn state(&self) -> Value;
 
@@ -98,6 +95,8 @@ pub fn new_token() -> String {
 }
 
 struct Server {
+    /// The secret that each request must carry, unless it is for a file of the page.
+    token: String,
     shared: Arc<Shared>,
     controls: Option<Arc<dyn Controls>>,
     is_loopback: bool,
@@ -105,11 +104,16 @@ struct Server {
 }
 
 /// Accepts and serves connections until the future is dropped.
-pub async fn serve(listener: TcpListener, shared: Arc<Shared>, controls: Option<Arc<dyn Controls>>) -> ! {
+pub async fn serve(
+    listener: TcpListener,
+    shared: Arc<Shared>,
+    token: String,
+    controls: Option<Arc<dyn Controls>>,
+) -> ! {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let controls = controls.filter(|_| is_loopback);
     let posts = Arc::new(Semaphore::new(POSTS_MAX));
-    let server = Arc::new(Server { shared, controls, is_loopback, posts });
+    let server = Arc::new(Server { token, shared, controls, is_loopback, posts });
     let mut tasks = JoinSet::new();
     let mut open = VecDeque::<AbortHandle>::new();
     loop {
@@ -141,6 +145,9 @@ impl Server {
     async fn route(&self, request: Request) -> Result<Response, Refusal> {
         if self.is_loopback {
             guard::check_host(request.headers())?;
+        }
+        if request.uri().path().starts_with("/api/") {
+            guard::check_token(request.headers(), &self.token)?;
         }
         match (request.method(), request.uri().path(), &self.controls) {
             (&Method::GET | &Method::HEAD, "/api/state", _) => {
@@ -178,7 +185,7 @@ impl Server {
     }
 
     async fn post(&self, controls: &Arc<dyn Controls>, route: Route, request: Request) -> Result<Response, Refusal> {
-        guard::check_post(request.headers(), controls.token())?;
+        guard::check_post(request.headers())?;
         let body = read_body(request.into_body()).await?;
         let busy = |_| Refusal::new(StatusCode::TOO_MANY_REQUESTS, "too many requests are running; try again");
         let permit = self.posts.clone().try_acquire_owned().map_err(busy)?;

@@ -83,7 +83,7 @@ impl Page {
     }
 
     pub fn state(&self) -> Value {
-        self.http("GET /api/state", "", "").1
+        self.http("GET /api/state", &self.credentials(), "").1
     }
 
     /// Waits until `is_done` accepts the `demo` part of the state, and returns that.

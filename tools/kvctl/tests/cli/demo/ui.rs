@@ -51,6 +51,9 @@ fn foreign_requests_change_nothing(page: &Page) {
     let origin = format!("Origin: http://{}\r\n", page.host);
     let token = format!("X-Ringkv-Token: {}\r\n", page.token);
     let wrong = format!("{origin}X-Ringkv-Token: {}\r\n", "0".repeat(page.token.len()));
+    for headers in [&origin, &wrong] {
+        assert_eq!(page.http("GET /api/state", headers, "").0, 403);
+    }
     let body = json!({"action": "kill", "node": "n1", "id": "cart", "op": "put", "keyspace": "default", "key": "evil"});
     for headers in [format!("Origin: http://evil.example\r\n{token}"), origin, wrong, token] {
         for route in ["action", "scenario", "request"] {

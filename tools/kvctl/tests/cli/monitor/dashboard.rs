@@ -9,6 +9,7 @@ use crate::harness::{Cluster, column};
 struct Dashboard {
     process: Process,
     address: String,
+    token: String,
 }
 
 impl Dashboard {
@@ -16,12 +17,14 @@ impl Dashboard {
         let command = cluster.command(&format!("dashboard --listen 127.0.0.1:0 --json {flags}"));
         let process = Process::spawn(command, cluster.path("dashboard.log")).unwrap();
         let started: Value = eventually(|| serde_json::from_str(process.log().lines().next().unwrap_or_default()));
-        Dashboard { process, address: started["url"].as_str().unwrap().replace("http://", "").replace('/', "") }
+        let url = started["url"].as_str().unwrap().replace("http://", "");
+        let (address, fragment) = url.split_once('/').unwrap();
+        Dashboard { process, address: address.to_owned(), token: fragment.replace("#token=", "") }
     }
 
     fn send(&self, method_and_path: &str, host: &str) -> (u16, String, String) {
-        let request = format!("{method_and_path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        http_exchange(&self.address, &request).unwrap()
+        let headers = format!("Host: {host}\r\nX-Ringkv-Token: {}\r\nConnection: close", self.token);
+        http_exchange(&self.address, &format!("{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n")).unwrap()
     }
 
     /// Fetches `/api/state` until `is_done` accepts it.
@@ -57,6 +60,20 @@ fn heat_keys(cluster: &Cluster, dashboard: &Dashboard) -> Value {
             && keys.contains(&binary)
             && column(&state["series"], "write_p50_us").iter().any(Value::is_u64)
     })
+}
+
+#[test]
+fn reads_need_the_token() {
+    let cluster = Cluster::new(1, 1);
+    let mut dashboard = Dashboard::start(&cluster, "");
+    assert_eq!(dashboard.send("GET /api/state", "localhost").0, 200);
+    for token in [String::new(), "0".repeat(32)] {
+        dashboard.token = token;
+        for request in ["GET /api/state", "HEAD /api/state", "GET /api/state?node=n1"] {
+            assert_eq!(dashboard.send(request, "localhost").0, 403, "{request}");
+        }
+        assert_eq!(dashboard.send("GET /", "localhost").0, 200);
+    }
 }
 
 #[test]

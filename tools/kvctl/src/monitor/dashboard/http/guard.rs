@@ -25,14 +25,19 @@ pub fn check_host(headers: &HeaderMap) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses a `POST` unless it comes from the page itself, has the token, and is JSON.
-pub fn check_post(headers: &HeaderMap, token: &str) -> Result<(), Refusal> {
+/// Refuses a request without the token. Any user of the machine can connect to a loopback port.
+pub fn check_token(headers: &HeaderMap, token: &str) -> Result<(), Refusal> {
+    match only(headers, "x-ringkv-token").is_some_and(|given| is_same_secret(given, token)) {
+        true => Ok(()),
+        false => Err(forbidden("the token is missing or wrong; open the whole URL that kvctl printed")),
+    }
+}
+
+/// Refuses a `POST` unless it comes from the page itself, and is JSON.
+pub fn check_post(headers: &HeaderMap) -> Result<(), Refusal> {
     let origin = only(headers, "origin").and_then(|origin| origin.strip_prefix("http://"));
     if !origin.zip(only(headers, "host")).is_some_and(|(origin, host)| origin.eq_ignore_ascii_case(host)) {
         return Err(forbidden("the Origin header must be that of the page; nothing has changed"));
-    }
-    if !only(headers, "x-ringkv-token").is_some_and(|given| is_same_secret(given, token)) {
-        return Err(forbidden("the token is missing or wrong; open the whole URL that `kvctl demo --ui` printed"));
     }
     let media_type = only(headers, "content-type").and_then(|value| value.split(';').next());
     if !media_type.is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case("application/json")) {

@@ -10,10 +10,6 @@ use super::*;
 struct Counter(AtomicUsize);
 
 impl Controls for Counter {
-    fn token(&self) -> &str {
-        "secret"
-    }
-
     fn state(&self) -> Value {
         json!("the demo")
     }
@@ -31,7 +27,7 @@ async fn start() -> (SocketAddr, Arc<Counter>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let counter = Arc::new(Counter::default());
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, Arc::new(Shared::new()), Some(counter.clone())));
+    tokio::spawn(serve(listener, Arc::new(Shared::new()), "secret".into(), Some(counter.clone())));
     (address, counter)
 }
 

@@ -87,10 +87,10 @@ async function pageSaysThatNoNodeAnswers(page) {
   await page.waitForSelector('#notice:has-text("The cluster is unreachable"):has-text("old data")');
 }
 
-async function controlsNeedTheToken(page) {
+async function dataNeedsTheToken(page) {
   await page.evaluate(() => (location.hash = ''));
-  await page.waitForSelector('#console', { state: 'hidden' });
-  assert.equal(await page.locator('#nodes .actions').count(), 0);
+  await page.waitForSelector('#notice:has-text("The token is missing")');
+  for (const panel of ['#console', '#hot-panel']) await page.waitForSelector(panel, { state: 'hidden' });
 }
 
 // A small window keeps the software renderer's work low.
@@ -107,7 +107,7 @@ await withDemo(kvctl, ['--nodes', '3', '--io-backend', 'epoll'], options, async 
   page.on('request', (request) => new URL(request.url()).origin === origin || problems.push(request.url()));
   const checks = [
     healthy, valueSurvivesItsLeader, markupAndBinaryDataStayText, pollingKeepsFocusAndInput, cartShowsBothSiblings,
-    verdictTurnsRedAfterTheCanary, narrowPageDoesNotScrollSideways, pageSaysThatNoNodeAnswers, controlsNeedTheToken,
+    verdictTurnsRedAfterTheCanary, narrowPageDoesNotScrollSideways, pageSaysThatNoNodeAnswers,
   ];
   await page.goto(demo.url);
   try {
@@ -120,7 +120,8 @@ await withDemo(kvctl, ['--nodes', '3', '--io-backend', 'epoll'], options, async 
     console.log(problems, await page.innerText('body'));
     throw error;
   }
-  // The browser reports each refused connection on its console, so this check comes last.
+  // The browser reports each refused request on its console, so these checks come last.
+  await dataNeedsTheToken(page);
   await demo.stop();
   await page.waitForSelector('#notice:has-text("The kvctl process")');
 });

@@ -44,8 +44,9 @@ async fn get_state(h: &Harness, query: &str) -> Value {
     shared.published.send_modify(|step| step.snapshot = h.last.snapshot.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    tokio::spawn(serve(listener, shared, None));
-    let request = format!("GET /api/state?{query} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    tokio::spawn(serve(listener, shared, "secret".into(), None));
+    let headers = "Host: localhost\r\nX-Ringkv-Token: secret\r\nConnection: close";
+    let request = format!("GET /api/state?{query} HTTP/1.1\r\n{headers}\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     socket.read_to_string(&mut response).await.unwrap();
