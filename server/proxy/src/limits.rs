@@ -43,7 +43,7 @@ pub const SLICE: Duration = Duration::from_millis(1);
 pub const READ_BYTES: usize = 64 << 10;
 /// Timeout for connecting to a Redis server, and for one health probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between health probes of a server that is up.
+/// Interval between the health probes of a server.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failed probes that mark a server down. A refused connection marks it down at once.
 pub const PROBES_MISSED_MAX: u32 = 2;
@@ -52,10 +52,13 @@ pub const PROBES_MISSED_MAX: u32 = 2;
 /// A connection is stalled if it has pending commands but transfers no bytes. Redis executes commands serially, so a
 /// command sent before a probe should have its reply by the time that the probe does.
 pub const PROBES_STALLED_MAX: u32 = 10;
-/// Initial delay between probes of a server that is down. The delay doubles up to [`BACKOFF_MAX`].
-pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// Maximum delay between probes of a server that is down, before jitter of ±25%.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// Time after which the keys of a server that refuses connections move. In that time, a proxy that still reaches the
+/// server can object.
+pub const GONE_AFTER_REFUSAL: Duration = Duration::from_millis(1500);
+/// Time after which the keys of a server move whose probes fail in any other way. A shorter pause moves nothing.
+pub const GONE_AFTER_SILENCE: Duration = Duration::from_secs(30);
+/// Timeout for each step of moving keys between Redis servers.
+pub const HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The limits that command-line flags set.
 #[derive(Clone, Copy, Debug)]

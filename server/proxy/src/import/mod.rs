@@ -4,8 +4,8 @@
 //! copy is no snapshot: each key is of the moment at which it was read.
 
 use crate::cluster::{DATABASES, Databases};
-use crate::limits::{READ_BYTES, WINDOW_BYTES};
-use crate::resp::replies::{self, Reply, ReplyDecoder};
+use crate::limits::WINDOW_BYTES;
+use crate::resp::replies::{self, bulk};
 use crate::resp::{Version, write};
 use crate::ring::dial::{self, ServerError};
 use crate::ring::servers::Server;
@@ -17,7 +17,6 @@ use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The `COUNT` of each `SCAN`.
@@ -89,12 +88,6 @@ struct Import<P> {
     print: P,
 }
 
-/// Returns the contents of a bulk string, or `None` for any other reply.
-fn bulk(reply: &[u8]) -> Option<&[u8]> {
-    let body = reply.strip_prefix(b"$")?.strip_suffix(b"\r\n")?;
-    body.get(memchr::memchr(b'\n', body)? + 1..)
-}
-
 impl<P: Fn(String)> Import<P> {
     /// Sends the commands `names` for each of `keys`, and returns their replies.
     async fn ask_each(&mut self, names: [&str; 2], keys: &[&[u8]]) -> anyhow::Result<Vec<Vec<u8>>> {
@@ -108,24 +101,15 @@ impl<P: Fn(String)> Import<P> {
 
     /// Sends `commands`, and returns at least `count` replies. The only errors among them are `WRONGTYPE`.
     async fn exchange(&mut self, commands: &[u8], count: usize) -> anyhow::Result<Vec<Vec<u8>>> {
-        let mut decoder = ReplyDecoder::default();
-        let mut found = Vec::new();
-        let mut chunk = vec![0; READ_BYTES];
         let exchange = async {
-            self.stream.write_all(commands).await?;
-            while found.len() < count {
-                let bytes = self.stream.read(&mut chunk).await?;
-                ensure!(bytes > 0, "it closed the connection");
-                decoder.feed(&chunk[..bytes], |reply| match reply {
-                    Reply::Complete(reply) => found.push(reply.to_vec()),
-                    Reply::TooLong => found.push(write::error_reply("a reply that is too long")),
-                })?;
+            let found = dial::pipeline(&mut self.stream, commands, count).await?;
+            match found.iter().find(|reply| reply.starts_with(b"-") && !reply.starts_with(b"-WRONGTYPE")) {
+                Some(reply) => bail!(ServerError::from_reply(reply)),
+                None => Ok(found),
             }
-            let error = found.iter().find(|reply| reply.starts_with(b"-") && !reply.starts_with(b"-WRONGTYPE"));
-            error.map_or(Ok(()), |reply| Err(ServerError::from_reply(reply).into()))
         };
         let result = tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| bail!("it does not answer"));
-        result.map(|()| found).context("cannot read from the Redis server")
+        result.context("cannot read from the Redis server")
     }
 
     async fn info(&mut self) -> anyhow::Result<String> {

@@ -99,6 +99,12 @@ pub fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
     (at == reply.len()).then_some(found)
 }
 
+/// Returns the contents of a bulk string, or `None` for any other reply.
+pub fn bulk(reply: &[u8]) -> Option<&[u8]> {
+    let body = reply.strip_prefix(b"$")?.strip_suffix(b"\r\n")?;
+    body.get(memchr::memchr(b'\n', body)? + 1..)
+}
+
 /// Returns the value of an integer reply, or `None` for any other reply.
 pub fn integer(reply: &[u8]) -> Option<i64> {
     match decode_range(reply) {

@@ -2,7 +2,7 @@
 
 use super::health::ProbeResult;
 use super::servers::Server;
-use crate::limits::{HANDSHAKE_TIMEOUT, LINE_BYTES_MAX, PROBE_TIMEOUT};
+use crate::limits::{HANDSHAKE_TIMEOUT, LINE_BYTES_MAX, PROBE_TIMEOUT, READ_BYTES};
 use crate::resp::replies::{Reply, ReplyDecoder};
 use crate::resp::{Version, write};
 use std::io;
@@ -125,6 +125,29 @@ pub async fn request(stream: &mut TcpStream, words: &[&[u8]]) -> Result<Vec<u8>,
     }
     let reply = replies.pop().filter(|_| replies.is_empty() && decoder.partial_bytes() == 0);
     reply.ok_or_else(|| ServerError::other("it sent more than one short reply to one command"))
+}
+
+/// Sends the encoded `commands` on an idle connection, and returns at least `count` encoded replies.
+///
+/// # Errors
+/// If the connection fails, or the server does not speak RESP.
+pub async fn pipeline(stream: &mut TcpStream, commands: &[u8], count: usize) -> Result<Vec<Vec<u8>>, ServerError> {
+    stream.write_all(commands).await?;
+    let mut decoder = ReplyDecoder::default();
+    let mut replies = Vec::new();
+    let mut chunk = vec![0; READ_BYTES];
+    while replies.len() < count {
+        let bytes = match stream.read(&mut chunk).await? {
+            0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            bytes => &chunk[..bytes],
+        };
+        let keep = |reply: Reply<'_>| match reply {
+            Reply::Complete(reply) => replies.push(reply.to_vec()),
+            Reply::TooLong => replies.push(write::error_reply("a reply that is too long")),
+        };
+        decoder.feed(bytes, keep).map_err(ServerError::other)?;
+    }
+    Ok(replies)
 }
 
 /// Runs `exchange`, and fails if it takes longer than `limit`.

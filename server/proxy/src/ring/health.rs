@@ -3,21 +3,25 @@
 //! A probe sends `PING` on a dedicated connection, so that it does not queue behind large client commands or replies.
 
 use super::dial::{self, ServerError};
+use super::ledger;
 use super::servers::Server;
-use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, PROBE_INTERVAL, PROBE_TIMEOUT, PROBES_MISSED_MAX};
+use crate::limits::{GONE_AFTER_REFUSAL, GONE_AFTER_SILENCE, PROBE_TIMEOUT, PROBES_MISSED_MAX};
 use crate::resp::Version;
-use std::time::Duration;
+use std::time::Instant;
 use tokio::net::TcpStream;
 
 /// The health of a server: a pure function of its probe results. A server starts as down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// Whether commands are routed to the server.
+    /// Whether the server answers.
     pub up: bool,
     /// Whether the last probe was [`ProbeResult::Denied`].
     pub denied: bool,
-    /// Number of consecutive failed probes.
+    /// Whether the server has failed for so long that its keys should move.
+    pub gone: bool,
+    /// Number of consecutive failed probes, and the time of the first.
     missed: u32,
+    failing_since: Option<Instant>,
 }
 
 /// The result of one probe.
@@ -34,26 +38,26 @@ pub enum ProbeResult {
 }
 
 impl Health {
-    /// Returns the health after one more probe.
-    pub fn after_probe(self, result: ProbeResult) -> Health {
+    /// Returns the health after one more probe, which has ended at `now`.
+    pub fn after_probe(self, result: ProbeResult, now: Instant) -> Health {
         let missed = self.missed.saturating_add(1);
+        let since = self.failing_since.unwrap_or(now);
+        let failed = Health { missed, failing_since: Some(since), ..Health::default() };
         match result {
-            ProbeResult::Healthy => Health { up: true, denied: false, missed: 0 },
-            ProbeResult::Unresponsive => Health { up: self.up && missed < PROBES_MISSED_MAX, denied: false, missed },
-            ProbeResult::Refused => Health { up: false, denied: false, missed },
-            ProbeResult::Denied => Health { up: false, denied: true, missed },
+            ProbeResult::Healthy => Health { up: true, ..Health::default() },
+            ProbeResult::Unresponsive => {
+                let up = self.up && missed < PROBES_MISSED_MAX;
+                Health { up, gone: now - since >= GONE_AFTER_SILENCE, ..failed }
+            }
+            ProbeResult::Refused => Health { gone: now - since >= GONE_AFTER_REFUSAL, ..failed },
+            // That state lasts until an operator acts, and proxies with the right credentials still use the server.
+            ProbeResult::Denied => Health { denied: true, failing_since: None, ..failed },
         }
     }
 
-    /// Returns the delay before the next probe: fixed while the server is up, exponential backoff while it is down.
-    ///
-    /// `jitter` (0.0 to 1.0) scales the backoff from 75% to 125%, so that several proxies do not probe in lockstep.
-    pub fn probe_delay(self, jitter: f64) -> Duration {
-        if self.up {
-            return PROBE_INTERVAL;
-        }
-        let doubled = BACKOFF_MIN * 2u32.saturating_pow(self.missed.saturating_sub(1).min(16));
-        doubled.min(BACKOFF_MAX).mul_f64(0.75 + jitter / 2.0)
+    /// Returns whether probes have shown the server to be down. Before the first, it is neither up nor down.
+    pub fn is_down(self) -> bool {
+        !self.up && self.missed > 0
     }
 }
 
@@ -64,28 +68,31 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Probes `server` once, with a timeout of [`PROBE_TIMEOUT`].
+    /// Probes `server` once, with a timeout of [`PROBE_TIMEOUT`]. Returns for each of the servers `homes` whether it
+    /// has a record of their outage.
     ///
     /// # Errors
     /// Unless the server replies `PONG`. A server that is loading its data does not.
-    pub async fn check(&mut self, server: &Server) -> Result<(), ServerError> {
+    pub async fn check(&mut self, server: &Server, homes: &[String]) -> Result<Vec<bool>, ServerError> {
         // If the existing connection fails, the probe is repeated on a new one, whose error describes the server.
         let probe = async {
             if let Some(stream) = self.stream.take()
-                && let Ok(stream) = ping(stream).await
+                && let Ok(answer) = ping(stream, homes).await
             {
-                return Ok(stream);
+                return Ok(answer);
             }
-            ping(dial::connect(server, Version::Two).await?).await
+            ping(dial::connect(server, Version::Two).await?, homes).await
         };
-        self.stream = Some(dial::within(PROBE_TIMEOUT, probe).await?);
-        Ok(())
+        let (stream, records) = dial::within(PROBE_TIMEOUT, probe).await?;
+        self.stream = Some(stream);
+        Ok(records)
     }
 }
 
-async fn ping(mut stream: TcpStream) -> Result<TcpStream, ServerError> {
+async fn ping(mut stream: TcpStream, homes: &[String]) -> Result<(TcpStream, Vec<bool>), ServerError> {
     match dial::request(&mut stream, &[b"PING"]).await?.as_slice() {
-        b"+PONG\r\n" => Ok(stream),
+        b"+PONG\r\n" if homes.is_empty() => Ok((stream, Vec::new())),
+        b"+PONG\r\n" => ledger::find_records(&mut stream, homes).await.map(|records| (stream, records)),
         reply => Err(ServerError::from_reply(reply)),
     }
 }
@@ -93,9 +100,10 @@ async fn ping(mut stream: TcpStream) -> Result<TcpStream, ServerError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     fn after(result: &[ProbeResult]) -> Health {
-        result.iter().fold(Health::default(), |health, result| health.after_probe(*result))
+        result.iter().fold(Health::default(), |health, result| health.after_probe(*result, Instant::now()))
     }
 
     #[test]
@@ -116,11 +124,19 @@ mod tests {
     }
 
     #[test]
-    fn probe_backoff_grows_and_is_bounded() {
-        let delays: Vec<Duration> = (1..100).map(|n| after(&vec![ProbeResult::Refused; n]).probe_delay(0.5)).collect();
-        assert_eq!(delays[0], BACKOFF_MIN);
-        assert!(delays.is_sorted() && delays.last() == Some(&BACKOFF_MAX));
-        assert!(after(&[ProbeResult::Refused; 50]).probe_delay(1.0) < BACKOFF_MAX * 2);
-        assert_eq!(after(&[ProbeResult::Healthy]).probe_delay(0.9), PROBE_INTERVAL);
+    fn server_is_gone_after_a_short_refusal_or_a_long_silence() {
+        use ProbeResult::{Denied, Healthy, Refused, Unresponsive};
+        let start = Instant::now();
+        for (probes, gone) in [
+            (&[(Refused, 0), (Refused, 1)][..], false),
+            (&[(Refused, 0), (Refused, 2)], true),
+            (&[(Unresponsive, 0), (Unresponsive, 29)], false),
+            (&[(Unresponsive, 0), (Unresponsive, 30)], true),
+            (&[(Unresponsive, 0), (Healthy, 20), (Unresponsive, 30)], false),
+            (&[(Denied, 0), (Denied, 99)], false),
+        ] {
+            let next = |health: Health, &(result, s)| health.after_probe(result, start + Duration::from_secs(s));
+            assert_eq!(probes.iter().fold(Health::default(), next).gone, gone, "{probes:?}");
+        }
     }
 }

@@ -13,9 +13,36 @@ pub struct Spec {
     /// How the command is routed.
     pub routing: Routing,
     short_reply: bool,
+    writes: Writes,
+}
+
+/// The keys that a command may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Writes {
+    None,
+    /// The destination, by its number among the keys.
+    One(usize),
+    All,
+}
+
+impl Writes {
+    fn of(name: &str) -> Writes {
+        match name {
+            _ if name.ends_with("_RO") || READ_ONLY.split_whitespace().any(|read| read == name) => Writes::None,
+            _ if name.ends_with("STORE") => Writes::One(0),
+            "BITOP" | "PFMERGE" => Writes::One(0),
+            "COPY" => Writes::One(1),
+            _ => Writes::All,
+        }
+    }
 }
 
 impl Spec {
+    /// Returns whether the command may change its key number `number`, from 0.
+    pub fn writes_key(self, number: usize) -> bool {
+        self.writes == Writes::All || self.writes == Writes::One(number)
+    }
+
     /// Returns the number of values of unknown size in the reply to the command `args`. A collection counts as one.
     pub fn reply_values(self, args: &[&[u8]]) -> usize {
         match args {
@@ -94,6 +121,15 @@ const SCRIPTS: &str = "EVAL EVALSHA EVAL_RO EVALSHA_RO";
 /// Commands that are split as [`Split::Remove`].
 const REMOVE: &str = "DEL UNLINK TOUCH";
 
+/// Commands that change no key, beside those whose name ends with `_RO`.
+const READ_ONLY: &str =
+    "BITCOUNT BITPOS DUMP EXISTS EXPIRETIME GEODIST GEOHASH GEOPOS GEOSEARCH GET GETBIT GETRANGE HEXISTS HEXPIRETIME
+    HGET HGETALL HKEYS HLEN HMGET HPEXPIRETIME HPTTL HRANDFIELD HSCAN HSTRLEN HTTL HVALS LCS LINDEX LLEN LPOS LRANGE
+    MGET OBJECT PEXPIRETIME PFCOUNT PTTL SCARD SDIFF SINTER SINTERCARD SISMEMBER SMEMBERS SMISMEMBER SRANDMEMBER SSCAN
+    STRLEN SUBSTR SUNION TOUCH TTL TYPE XINFO XLEN XPENDING XRANGE XREVRANGE ZCARD ZCOUNT ZDIFF ZINTER ZINTERCARD
+    ZLEXCOUNT ZMSCORE ZRANDMEMBER ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
+    ZREVRANK ZSCAN ZSCORE ZUNION";
+
 /// Frequent commands whose reply is a status or a number. Flow control assumes that any other reply can be large.
 const SHORT_REPLY: &str =
     "APPEND DECR DECRBY DEL EXISTS EXPIRE EXPIREAT HDEL HEXISTS HINCRBY HLEN HMSET HSET HSETNX INCR INCRBY LLEN LPUSH
@@ -125,7 +161,8 @@ const UNSUPPORTED: [(&str, &str); 5] = [
 static TABLE: LazyLock<HashMap<&'static str, Spec>> = LazyLock::new(|| {
     let mut table = HashMap::new();
     let mut add = |names: &'static str, routing: Routing| {
-        let spec = |name| Spec { routing, short_reply: SHORT_REPLY.split_whitespace().any(|short| short == name) };
+        let is_short = |name| SHORT_REPLY.split_whitespace().any(|short| short == name);
+        let spec = |name| Spec { routing, short_reply: is_short(name), writes: Writes::of(name) };
         table.extend(names.split_whitespace().map(|name| (name, spec(name))));
     };
     let keys = |first, last, step| Routing::Keys { first, last, step };

@@ -6,6 +6,7 @@
 
 mod connection;
 
+use super::guard::Guard;
 use super::servers::Server;
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::Version;
@@ -32,16 +33,16 @@ impl Link {
         Link { server, version, connections: RefCell::default(), failed }
     }
 
-    /// Queues the encoded `command`. Its reply goes to `slot` in `outbox`. Must be called inside a `LocalSet`.
+    /// Queues the encoded `command` in its `guard`. Its reply goes to `slot` in `outbox`. Needs a `LocalSet`.
     ///
     /// The queue is bounded by the flow control of the outboxes, to which its commands are charged.
-    pub fn send(&self, command: &[u8], outbox: &Rc<Outbox>, slot: ReplySlot) {
+    pub fn send(&self, command: &[u8], guard: Option<Box<Guard>>, outbox: &Rc<Outbox>, slot: ReplySlot) {
         let mut connections = self.connections.borrow_mut();
         if let Some(current) = connections.last().filter(|last| last.accepts_commands()) {
-            return current.send(command, outbox, slot);
+            return current.send(command, guard, outbox, slot);
         }
         let connection = Rc::new(Connection::default());
-        connection.send(command, outbox, slot);
+        connection.send(command, guard, outbox, slot);
         spawn_local(connection.clone().run(self.server.clone(), self.version, self.failed.clone()));
         connections.retain(|old| !old.is_finished());
         connections.push(connection);

@@ -3,4 +3,5 @@
 mod access;
 mod commands;
 mod links;
+mod outages;
 mod scenario;

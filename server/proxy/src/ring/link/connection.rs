@@ -11,6 +11,7 @@ use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::replies::{Reply, ReplyDecoder};
 use crate::resp::{Version, write};
 use crate::ring::dial::{self, ServerError};
+use crate::ring::guard::Guard;
 use crate::ring::servers::Server;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -30,6 +31,7 @@ struct Waiter {
     slot: ReplySlot,
     /// A large reply is replaced by [`REPLY_DROPPED`].
     drop_reply: bool,
+    guard: Option<Box<Guard>>,
 }
 
 /// Why the connection should not read the next reply yet.
@@ -77,10 +79,13 @@ impl Connection {
         self.retired.get() && self.queue.borrow().waiting.is_empty()
     }
 
-    pub(super) fn send(&self, command: &[u8], outbox: &Rc<Outbox>, slot: ReplySlot) {
+    pub(super) fn send(&self, command: &[u8], mut guard: Option<Box<Guard>>, outbox: &Rc<Outbox>, slot: ReplySlot) {
         let mut queue = self.queue.borrow_mut();
-        queue.out.extend_from_slice(command);
-        queue.waiting.push_back(Waiter { outbox: outbox.clone(), slot, drop_reply: false });
+        match &mut guard {
+            Some(guard) => guard.encode(command, &mut queue.out),
+            None => queue.out.extend_from_slice(command),
+        }
+        queue.waiting.push_back(Waiter { outbox: outbox.clone(), slot, drop_reply: false, guard });
         queue.unsent += 1;
         self.wake.notify_one();
     }
@@ -118,6 +123,8 @@ impl Connection {
 
     /// Writes commands and reads replies until the connection is finished or fails.
     async fn drive(&self, stream: TcpStream) -> Result<(), ServerError> {
+        // Closing discards unsent commands, which could otherwise arrive after a partition and overwrite newer values.
+        stream.set_zero_linger()?;
         let mut replies = ReplyDecoder::default();
         let mut scratch = vec![0; READ_BYTES];
         let mut write_buf = Vec::new();
@@ -223,7 +230,18 @@ impl Connection {
             queue.unsent = queue.waiting.len();
             return Err(ServerError::from_reply(first));
         }
-        let waiter = if queue.waiting.len() > queue.unsent { queue.waiting.pop_front() } else { None };
+        let is_pending = queue.waiting.len() > queue.unsent;
+        let guard = queue.waiting.front_mut().filter(|_| is_pending).and_then(|waiter| waiter.guard.as_mut());
+        let unwrapped;
+        let reply = match (reply, guard) {
+            (Reply::Complete(bytes), Some(guard)) => {
+                let Some(result) = guard.on_reply(bytes)? else { return Ok(()) };
+                unwrapped = result;
+                Reply::Complete(&unwrapped)
+            }
+            (reply, _) => reply,
+        };
+        let waiter = queue.waiting.pop_front_if(|_| is_pending);
         let waiter = waiter.ok_or_else(|| ServerError::other("server sent a reply while no command was pending"))?;
         let reply = match reply {
             Reply::Complete(bytes) if waiter.drop_reply && bytes.len() > SMALL_BYTES => {
@@ -274,7 +292,7 @@ mod tests {
     fn with_command() -> (Rc<Connection>, Rc<Outbox>) {
         let outbox = Outbox::new(1, 1 << 20, MemoryBudget::new(1 << 20), Rc::default());
         let connection = Rc::new(Connection::default());
-        connection.send(b"*1\r\n$4\r\nPING\r\n", &outbox, outbox.reserve(0));
+        connection.send(b"*1\r\n$4\r\nPING\r\n", None, &outbox, outbox.reserve(0));
         (connection, outbox)
     }
 

@@ -4,14 +4,16 @@ use crate::harness::{Client, Proxy};
 use ringkv_testbed::{Port, Process, can_run, wait_until};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
-/// A Redis server without persistence.
+/// A Redis server.
 pub struct Redis {
     pub process: Process,
     pub address: SocketAddr,
     port: Port,
     log: NamedTempFile,
+    /// The folder of a persistent server's append-only file.
+    dir: Option<TempDir>,
 }
 
 impl Redis {
@@ -21,22 +23,40 @@ impl Redis {
     }
 
     pub fn start_with(extra_args: &[&str]) -> Option<Redis> {
+        Redis::start_in(None, extra_args)
+    }
+
+    /// Starts a server that keeps its data across a kill.
+    pub fn start_persistent() -> Option<Redis> {
+        Redis::start_in(Some(TempDir::new().unwrap()), &[])
+    }
+
+    fn start_in(dir: Option<TempDir>, extra_args: &[&str]) -> Option<Redis> {
         can_run("redis-server", Command::new("redis-server").arg("--version")).then(|| {
             let port = Port::reserve().unwrap();
             let log = NamedTempFile::new().unwrap();
-            Redis { process: Redis::spawn(&port, &log, extra_args), address: port.address(), port, log }
+            Redis {
+                process: Redis::spawn(&port, &log, dir.as_ref(), extra_args),
+                address: port.address(),
+                port,
+                log,
+                dir,
+            }
         })
     }
 
     /// Starts a killed server again, without extra arguments.
     pub fn restart(&mut self) {
-        self.process = Redis::spawn(&self.port, &self.log, &[]);
+        self.process = Redis::spawn(&self.port, &self.log, self.dir.as_ref(), &[]);
     }
 
-    fn spawn(port: &Port, log: &NamedTempFile, extra_args: &[&str]) -> Process {
+    fn spawn(port: &Port, log: &NamedTempFile, dir: Option<&TempDir>, extra_args: &[&str]) -> Process {
         let mut command = Command::new("redis-server");
         command.args(["--port", &port.number().to_string(), "--bind", "127.0.0.1"]);
         command.args(["--save", "", "--appendonly", "no"]).args(extra_args);
+        if let Some(dir) = dir {
+            command.args(["--appendonly", "yes", "--appendfsync", "no", "--dir"]).arg(dir.path());
+        }
         let process = Process::spawn(command, log).unwrap();
         wait_until("redis-server accepts connections", || TcpStream::connect(port.address()).is_ok());
         process

@@ -209,7 +209,7 @@ fn malformed_reply_closes_only_the_server_connection() {
 fn reply_with_one_part_lost(line: &str, reply: &str) -> String {
     let one = FakeRedis::start();
     let two = FakeRedis::start();
-    let proxy = Proxy::start(&["--redis", &format!("{},{}", one.address, two.address)]);
+    let proxy = Proxy::start(&["--redis", &format!("{},{}", one.address, two.address), "--on-server-down", "fail"]);
     let mut client = proxy.connect();
     client.send(format!("{line}\r\nPING\r\n").as_bytes());
     let mut surviving = one.accept_link();

@@ -73,7 +73,6 @@ fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
     let done = replies.iter().filter(|reply| *reply == "+OK").count();
     assert!(unknown > 10 && done > 10 && unknown + done == KEYS, "{replies:?}");
     assert!(!proxy.sees_up(servers[1].address));
-    set_and_get_all(&mut client);
     servers[1].process.signal(Signal::CONT);
     wait_until("the resumed server is up", || proxy.sees_up(servers[1].address));
     set_and_get_all(&mut client);
