@@ -97,6 +97,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
 
     let monitor = Monitor::new(&config.name, &dir, stores, memory.clone(), tls.clone(), watchdog.clone());
     let port = cluster::Port { listener: &listener, limits, map: None, monitor: &monitor, tls: tls.as_ref() };
+    LocalSet::new().block_on(&runtime, cluster::found_alone(&config, &mut dir, port))?;
     let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
     if dir.identity().initialized_stores > 0 {
         runtime.block_on(cluster::refuse_copy(&config, &map, port))?;

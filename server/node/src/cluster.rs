@@ -9,16 +9,18 @@ mod full_stop;
 mod init;
 mod join;
 mod lobby;
+mod lone;
 mod seeds;
 mod shared_map;
 mod upkeep;
 
 pub use copies::refuse_copy;
+pub use lone::{found_alone, refuse_second_cluster};
 pub use shared_map::SharedMap;
 pub use upkeep::start_upkeep;
 
 use crate::config::{Config, ConfigError, TlsSettings};
-use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
+use crate::data_dir::{DataDir, Membership, saved_map};
 use crate::error::{Exclusion, NodeError};
 use crate::host::core_thread::ConnLimits;
 use crate::host::listener::{accept_loop, reject};
@@ -30,9 +32,7 @@ use ringkv_net::Stream;
 use ringkv_pki::KEY_FILE;
 use ringkv_shard::host::Transport;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use ringkv_wire::ids::ClusterId;
 use ringkv_wire::limits::VERSION_MIN;
-use ringkv_wire::msg::admin::InitOptions;
 use ringkv_wire::ring::topology::ClusterMap;
 use seeds::Seeds;
 use std::net::TcpListener;
@@ -68,7 +68,7 @@ impl Port<'_> {
     }
 }
 
-/// Returns the map with which the node starts. A new node first founds or joins a cluster, which may take any time.
+/// Returns the map with which the node starts. A new node first waits for a cluster, which may take any time.
 ///
 /// On return, the node's membership is durable. The caller must run the future on a `LocalSet`, and drop that set
 /// before it uses the port again. Cancelling the future, or a crash, leaves a directory from which a later call
@@ -87,7 +87,6 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
         (Some(membership), Some(map)) => (membership, map),
         (Some(membership), None) => (membership, recover_map(config, dir, membership, port).await?),
         (None, Some(map)) => (dir.record_membership(&map)?, map),
-        (None, None) if config.seeds.is_empty() && port.tls.is_none() => found_alone(config, dir)?,
         (None, None) => wait_for_cluster(config, dir, port).await?,
     };
     if map.is_expelled(membership.node) {
@@ -112,19 +111,6 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
     }
     admission::clean_up(dir.path());
     Ok(SharedMap::new(membership, map, port.tls.map(|tls| tls.member().clone())))
-}
-
-fn found_alone(config: &Config, dir: &mut DataDir) -> Result<(Membership, ClusterMap), NodeError> {
-    let Identity { incarnation, stores, seeded, .. } = *dir.identity();
-    if seeded {
-        return Err(DirError::SeedsRequired { dir: dir.path().to_owned() }.into());
-    }
-    let nodes = [config.profile(incarnation, stores, None)];
-    let map = ringkv_core::meta::found(ClusterId(rand::random()), &nodes, &InitOptions::default());
-    let map = map.map_err(|refusal| ConfigError(refusal.to_string()))?;
-    let membership = dir.record_membership(&map)?;
-    tracing::info!("founded the single-node cluster {}; others join it with --seeds {}", map.cluster, config.advertise);
-    Ok((membership, map))
 }
 
 /// Waits until the node has joined the cluster of its seeds, or has founded one on request.

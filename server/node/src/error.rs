@@ -2,7 +2,7 @@
 
 use crate::config::ConfigError;
 use crate::data_dir::DirError;
-use ringkv_wire::ids::NodeId;
+use ringkv_wire::ids::{ClusterId, NodeId};
 use std::io;
 use std::io::ErrorKind::{AlreadyExists, IsADirectory, NotADirectory, PermissionDenied, ReadOnlyFilesystem};
 use std::net::SocketAddr;
@@ -73,6 +73,18 @@ pub enum Exclusion {
         node: NodeId,
         /// The address of the original.
         address: ringkv_wire::address::Address,
+    },
+    /// The members of a cluster call the node, although its directory is new or has a cluster of its own.
+    #[error(
+        "cluster {cluster} takes this address for its node {node}, whose data is not in this directory; check \
+         --data-dir; if that data is lost, start on an empty directory with --seeds and the other nodes' addresses; \
+         for a separate cluster, give --listen another port"
+    )]
+    Wiped {
+        /// The ID that the callers expect.
+        node: NodeId,
+        /// The cluster of the callers.
+        cluster: ClusterId,
     },
     /// A peer knows another copy of the node's data directory. Holds the store's explanation.
     #[error("{0}")]

@@ -6,7 +6,7 @@
 //! node also shuts down if it is excluded from its cluster, or if its data directory is taken away.
 
 use crate::boot::plan::CorePlan;
-use crate::cluster::{Port, SharedMap};
+use crate::cluster::{Port, SharedMap, refuse_second_cluster};
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::gossip::GossipHandle;
@@ -238,8 +238,13 @@ impl Supervisor {
         let dispatcher = Rc::new(self.dispatcher());
         self.monitor.attach(self.map.clone(), self.gossip.clone(), dispatcher.stores.clone());
         let acceptor = dispatcher.clone();
+        // A node that was given seeds has founded its cluster only on request.
+        let lone_dir = (!self.dir.identity().seeded).then(|| self.dir.path().to_owned());
         // The listener also runs during a shutdown, because a leadership transfer may need a new link.
-        self.port().accept(move |stream, transport, hello| acceptor.dispatch(stream, transport, hello))?;
+        self.port().accept(move |stream, transport, hello| {
+            lone_dir.iter().for_each(|dir| refuse_second_cluster(dir, &acceptor.map, &hello));
+            acceptor.dispatch(stream, transport, hello);
+        })?;
 
         tokio::task::spawn_local(report_start(dispatcher.clone(), self.owner.systemd()));
         let watch = self.dir.watch();

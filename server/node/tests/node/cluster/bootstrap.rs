@@ -95,6 +95,55 @@ fn foreign_seeds_change_nothing() {
     assert_ne!(ours.map().cluster, theirs.map().cluster);
 }
 
+/// Returns a cluster with keys that has grown from a node without seeds, after that node has lost its directory.
+fn with_wiped_first_node() -> Cluster {
+    let mut cluster = Cluster::plan(ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    boot_without_seeds(&mut cluster);
+    (2..=3).for_each(|node| cluster.boot(node));
+    cluster.settle(|map| replicas_on(map, 2) > 0 && replicas_on(map, 3) > 0);
+    put_keys(&cluster.client(), "k");
+    cluster.kill(1);
+    std::fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    cluster
+}
+
+fn boot_without_seeds(cluster: &mut Cluster) {
+    cluster.set_flag("--seeds", "");
+    cluster.start_with(1, &[]).unwrap();
+}
+
+#[test]
+fn wiped_first_node_without_seeds_founds_no_second_cluster() {
+    let mut cluster = with_wiped_first_node();
+    boot_without_seeds(&mut cluster);
+    assert_eq!(cluster.wait_for_exit(1), Some(3));
+    assert!(cluster.log(1).contains("takes this address for its node n1"), "{}", cluster.log(1));
+
+    // On a loaded machine, the peers may have called only after the founding.
+    std::fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    cluster.seeds = vec![cluster.address(2).to_string()];
+    cluster.boot(1);
+    cluster.wait_for_log(1, "joined cluster");
+    assert_keys(&cluster.client(), "k");
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn second_cluster_stops_when_the_old_peers_return() {
+    let mut cluster = with_wiped_first_node();
+    (2..=3).for_each(|node| cluster.kill(node));
+    boot_without_seeds(&mut cluster);
+    put_keys(&cluster.client(), "new");
+    (2..=3).for_each(|node| cluster.boot(node));
+    assert_eq!(cluster.wait_for_exit(1), Some(3));
+    boot_without_seeds(&mut cluster);
+    assert_eq!(cluster.wait_for_exit(1), Some(3));
+
+    (2..=3).for_each(|node| cluster.kill(node));
+    boot_without_seeds(&mut cluster);
+    assert_keys(&cluster.client(), "new");
+}
+
 #[test]
 fn node_with_the_name_of_a_running_member_is_not_admitted() {
     let mut cluster = Cluster::start(ClusterSpec { nodes: 1, ..ClusterSpec::default() });
