@@ -95,7 +95,9 @@ impl Peer {
         if is_echo_of_this_boot {
             self.unechoed_ticks = 0;
             let sample_ns = (now_ns.saturating_sub(heartbeat.echo_ns) + self.late_ns).min(SAMPLE_NS_MAX);
-            self.round_trip_ns = (3 * self.round_trip_ns + sample_ns) / 4;
+            // The first sample counts in full (RFC 6298 §2.2), or a store would look fast after each start.
+            let smoothed_ns = if self.round_trip_ns == 0 { sample_ns } else { self.round_trip_ns };
+            self.round_trip_ns = (3 * smoothed_ns + sample_ns) / 4;
         }
         heartbeat.state.sync_ns = heartbeat.state.sync_ns.min(REPORTED_NS_MAX);
         heartbeat.state.delay_ns = heartbeat.state.delay_ns.min(REPORTED_NS_MAX);
