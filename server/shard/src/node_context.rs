@@ -1,5 +1,6 @@
 //! The [`NodeContext`] trait: a store's access to its node's gossip view, cluster map and memory.
 
+use ringkv_core::clock::Source;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -39,6 +40,9 @@ pub trait NodeContext {
 
     /// Called with the store's map when the store opens, and with each newer map once that map is durable.
     fn on_map(&self, map: &Arc<ClusterMap>);
+
+    /// Returns what the kernel tells about the machine's clocks. The store polls it several times per second.
+    fn clock_source(&self) -> Source;
 
     /// Called several times per second with the store's steady clock, as Unix time in ms.
     fn on_steady_time(&self, _wall_ms: u64) {}

@@ -206,7 +206,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
     (
         Cause::ClockJump,
         "clock jump",
-        "A node's system clock has jumped by over 2 s, or differs that much from most others, so the node ignores it.",
+        "A node ignores its system clock. That clock has jumped by over 2 s, differs that much from most others, or is \
+         not synchronized and far from the time of the node's last stop.",
         "Correct the clock, or run `kvctl cluster accept-clock` if most nodes have the new time and it is right. Until \
          then, TTLs and timestamps continue from the earlier time.",
     ),

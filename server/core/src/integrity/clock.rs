@@ -7,11 +7,13 @@
 //! it is undone or the operator accepts it. The steady clock keeps the rate of the system clock, so it does not drift.
 //!
 //! A process cannot see a step from before its start. It learns of one from the majority of its peers, from the
-//! meta leader's [`ClusterTime`], or from the [`Jump`] that its predecessor has saved.
+//! meta leader's [`ClusterTime`], or from the [`Jump`] and the [`Mark`] that its predecessor has saved.
 
 mod cluster_time;
+mod mark;
 
 pub use self::cluster_time::ClusterTime;
+pub use self::mark::{Mark, Source};
 
 use ringkv_wire::ids::{NodeId, Now};
 use ringkv_wire::msg::meta::ClockReading;
@@ -66,6 +68,8 @@ pub struct SteadyClock {
     /// The last reading of the boot clock and the system clock.
     last: Option<Now>,
     step_ms: i64,
+    /// Whether `step_ms` may be mere downtime. See [`SteadyClock::continue_from`].
+    is_provisional: bool,
     peers: BTreeMap<NodeId, Reading>,
     /// The boot time before which the peers are ignored.
     accepted_until_ns: u64,
@@ -109,7 +113,7 @@ impl SteadyClock {
 
     /// Returns the jump that the store should save for [`SteadyClock::resume`].
     pub fn jump(&self) -> Option<Jump> {
-        let step_ms = u64::try_from(self.step_ms).ok().filter(|ms| *ms >= JUMP_MS_MIN)?;
+        let step_ms = u64::try_from(self.step_ms).ok().filter(|ms| *ms >= JUMP_MS_MIN && !self.is_provisional)?;
         Some(Jump { step_ms, system_ms: self.last?.wall_ms / JUMP_READING_MS * JUMP_READING_MS })
     }
 
@@ -119,11 +123,14 @@ impl SteadyClock {
     pub fn resume(&mut self, jump: Jump) {
         // A clock that was corrected is about one jump away from the saved reading, so the limit is halfway.
         let has_continued = self.last.is_some_and(|last| last.wall_ms.abs_diff(jump.system_ms) < jump.step_ms / 2);
-        // A step that this process has seen or accepted is newer than the saved one.
-        let knows_later_step = self.step_ms != 0 || self.accepted_until_ns != 0;
-        if has_continued && !knows_later_step {
+        if has_continued && !self.knows_step() {
             self.step_ms = jump.step_ms.cast_signed();
         }
+    }
+
+    /// Returns whether this process has seen or accepted a step, which is then newer than any saved one.
+    fn knows_step(&self) -> bool {
+        self.step_ms != 0 || self.accepted_until_ns != 0
     }
 
     /// Returns how far a remote clock that showed `wall_ms` is ahead of `now`, if both times are reliable.

@@ -24,7 +24,7 @@ mod tests;
 pub use greeting::Verdict;
 pub use record::{Record, ReplicaName};
 
-use crate::clock::Jump;
+use crate::clock::{Jump, Mark};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::greeting::History;
@@ -221,6 +221,14 @@ impl Lineage {
     pub fn set_clock_jump(&mut self, jump: Option<Jump>) {
         if self.record.clock_jump != jump {
             self.change_urgently().clock_jump = jump;
+        }
+    }
+
+    /// Records the steady time, unless the record has a recent one.
+    pub fn set_clock_mark(&mut self, mark: Mark) {
+        if self.record.clock_mark.is_none_or(|saved| mark.supersedes(&saved)) {
+            self.changes += 1;
+            self.record.clock_mark = Some(mark);
         }
     }
 

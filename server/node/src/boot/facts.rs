@@ -4,6 +4,7 @@ use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::host::HostKind;
 use crate::tls::Tls;
+use ringkv_core::clock::Source;
 use ringkv_process::machine::Machine;
 use ringkv_process::machine::facts;
 use ringkv_wire::store_status::host::{Facts, Node};
@@ -91,6 +92,14 @@ impl SharedFacts {
     /// Records that the node shuts down. Its stores still answer for a while, but nobody may count on them.
     pub fn record_shutdown(&self) {
         self.0.send_modify(|facts| facts.node.iter_mut().for_each(|node| node.is_stopping = true));
+    }
+
+    /// Returns the newest facts about the clocks. The call does no I/O.
+    pub fn clock_source(&self) -> Source {
+        let facts = self.0.borrow();
+        // The boot ID is a random UUID, which starts with 8 hexadecimal digits.
+        let boot_id = facts.boot_id.as_ref().and_then(|id| u32::from_str_radix(id.get(..8)?, 16).ok());
+        Source { boot_id, is_synchronized: facts.clock.is_synchronized == Some(true) }
     }
 
     /// Returns the newest facts with the current time. The call does no I/O.

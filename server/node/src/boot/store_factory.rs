@@ -7,6 +7,7 @@ use crate::gossip::GossipHandle;
 use crate::host::NodeHost;
 use crate::host::core_thread::{RunningStore, StoreFactory};
 use crate::memory::NodeMemory;
+use ringkv_core::clock::Source;
 use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
 use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::handle::{StoreHandle, Transition};
@@ -59,6 +60,10 @@ pub struct StoreContext {
 impl NodeContext for StoreContext {
     fn announced_address(&self, node: NodeId) -> Option<Address> {
         self.gossip.view().announced_address(node).cloned()
+    }
+
+    fn clock_source(&self) -> Source {
+        self.facts.clock_source()
     }
 
     fn on_steady_time(&self, wall_ms: u64) {

@@ -14,7 +14,27 @@ use super::{Machine, field, read};
 use ringkv_wire::store_status::host::{Clock, Facts, Limits, Memory};
 use rustix::process::{Resource, getrlimit};
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::UNIX_EPOCH;
+
+/// Whether the seccomp filter lets `adjtimex` return. One such as systemd's `@system-service` may kill the caller, so a
+/// child process tries it first.
+static SURVIVES_ADJTIMEX: LazyLock<bool> = LazyLock::new(|| {
+    let mut status = -1;
+    // SAFETY: the child makes only system calls, which is allowed after the fork of a threaded process. `status` is a
+    // live integer.
+    unsafe {
+        match libc::fork() {
+            0 => {
+                // A killed child must leave no core dump.
+                libc::prctl(libc::PR_SET_DUMPABLE, 0);
+                is_clock_synchronized();
+                libc::_exit(0)
+            }
+            child => child > 0 && libc::waitpid(child, &mut status, 0) == child && status == 0,
+        }
+    }
+});
 
 /// Collects the facts of this process, without those of a node and without [`measure_fsync`].
 ///
@@ -30,6 +50,7 @@ pub fn collect(machine: &Machine, data_dir: &Path, probes: &Probes) -> Facts {
     let line = |path| Some(read(&machine.root, path).trim().to_owned()).filter(|text| !text.is_empty());
     let limit = |resource| getrlimit(resource).current;
     let status = read(&machine.root, "proc/self/status");
+    let may_query_clock = field(&status, "Seccomp:") == Some(0) || *SURVIVES_ADJTIMEX;
     Facts {
         node: None,
         boot_id: line("proc/sys/kernel/random/boot_id"),
@@ -53,8 +74,7 @@ pub fn collect(machine: &Machine, data_dir: &Path, probes: &Probes) -> Facts {
         clock: Clock {
             wall_ms: wall_ms(),
             source: line("sys/devices/system/clocksource/clocksource0/current_clocksource"),
-            // A seccomp filter, such as systemd's `@system-service`, may kill a process that calls `adjtimex`.
-            is_synchronized: (field(&status, "Seccomp:") == Some(0)).then(is_clock_synchronized).flatten(),
+            is_synchronized: may_query_clock.then(is_clock_synchronized).flatten(),
         },
     }
 }

@@ -193,9 +193,20 @@ impl IntegrityHandler<'_> {
             self.net().disconnect(now, peer);
         }
         self.record_service(now);
-        self.integrity.lineage.set_clock_jump(self.env.clock.borrow().jump());
+        self.follow_clock();
         self.follow_record(now);
         self.verify_tick(now);
+    }
+
+    /// Ends a provisional time once it can, and records what the next boot must know about the clock.
+    fn follow_clock(&mut self) {
+        if let Some(source) = self.env.context.as_ref().map(|context| context.clock_source()) {
+            self.env.clock.borrow_mut().follow_source(source);
+            // The iteration's time may precede a correction.
+            let now = self.env.now();
+            self.integrity.lineage.set_clock_mark(self.env.clock.borrow().mark(now, source));
+        }
+        self.integrity.lineage.set_clock_jump(self.env.clock.borrow().jump());
     }
 
     /// Tells the lineage which replicas may have accepted writes.

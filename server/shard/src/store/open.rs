@@ -190,6 +190,9 @@ async fn try_open(
         wal.append(records).await.map_err(storage_error)?;
     }
     integrity.lineage.record().clock_jump.inspect(|&jump| clock.borrow_mut().resume(jump));
+    if let Some((mark, context)) = integrity.lineage.record().clock_mark.zip(handle.context()) {
+        clock.borrow_mut().continue_from(mark, context.clock_source());
+    }
     let now = clock.borrow_mut().read(host.now());
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));

@@ -1,5 +1,6 @@
 //! Simulated machine clocks, derived from the executor's virtual time.
 
+use ringkv_core::clock::Source;
 use ringkv_wire::ids::Now;
 use std::cell::Cell;
 
@@ -20,6 +21,11 @@ pub struct MachineClock {
     /// The boot-time clock's drift. A positive value means that it runs fast.
     drift_ppm: Cell<i64>,
     wall_offset_ms: Cell<i64>,
+    /// The virtual time since which the boot-time clock has stood still, or `u64::MAX`.
+    stopped_ns: Cell<u64>,
+    reboots: Cell<u32>,
+    /// Whether the kernel reports the wall clock as synchronized. It may do so for a wrong clock.
+    pub is_synchronized: Cell<bool>,
 }
 
 impl MachineClock {
@@ -34,14 +40,17 @@ impl MachineClock {
             booted: Cell::new((0, uptime_ns)),
             drift_ppm: Cell::new(drift_ppm),
             wall_offset_ms: Cell::new(wall_offset_ms),
+            stopped_ns: Cell::new(u64::MAX),
+            reboots: Cell::new(0),
+            is_synchronized: Cell::new(true),
         }
     }
 
     /// Returns both clock readings at the virtual time `at_ns`.
     pub fn now(&self, at_ns: u64) -> Now {
         let (booted_at, base_ns) = self.booted.get();
-        let boot_ns =
-            base_ns.saturating_add(self.scale(at_ns - booted_at, 1_000_000 + self.drift_ppm.get(), 1_000_000));
+        let running_ns = at_ns.min(self.stopped_ns.get()).saturating_sub(booted_at);
+        let boot_ns = base_ns.saturating_add(self.scale(running_ns, 1_000_000 + self.drift_ppm.get(), 1_000_000));
         let wall_ms = true_wall_ms(at_ns).saturating_add_signed(self.wall_offset_ms.get());
         Now { boot_ns, wall_ms }
     }
@@ -68,6 +77,26 @@ impl MachineClock {
     /// Resets the boot-time clock to 1 s at the virtual time `at_ns`.
     pub fn reboot(&self, at_ns: u64) {
         self.booted.set((at_ns, 1_000_000_000));
+        self.reboots.update(|reboots| reboots + 1);
+    }
+
+    /// Returns what the kernel tells about these clocks.
+    pub fn source(&self) -> Source {
+        Source { boot_id: Some(self.reboots.get()), is_synchronized: self.is_synchronized.get() }
+    }
+
+    /// Stops the boot-time clock, as a hypervisor does for a paused guest. The wall clock is set at once afterward.
+    pub fn stop(&self, at_ns: u64) {
+        self.stopped_ns.update(|stopped_ns| stopped_ns.min(at_ns));
+    }
+
+    /// Lets a stopped boot-time clock run on.
+    pub fn resume(&self, at_ns: u64) {
+        if self.stopped_ns.get() != u64::MAX {
+            // A real clock never shows the same time before and after a pause.
+            self.jump_monotonic(at_ns, 1);
+            self.stopped_ns.set(u64::MAX);
+        }
     }
 
     /// Changes the boot-time clock's drift from the virtual time `at_ns` on, without a jump in its reading.

@@ -87,6 +87,66 @@ fn jump_of_all_clocks_expires_nothing_is_reported_and_leaves_no_trace() {
     }
 }
 
+/// Stops all nodes, and starts them with clocks that are `offset_ms` ahead.
+fn restart_all(harness: &Harness, nodes: usize, is_reboot: bool, offset_ms: i64) {
+    (0..nodes).for_each(|n| harness.cluster.kill(n, is_reboot));
+    harness.cluster.nodes.iter().for_each(|node| node.clock.set_wall_offset(offset_ms));
+    (0..nodes).for_each(|n| harness.cluster.start(n));
+    harness.sleep(3_000);
+}
+
+fn set_synchronized(harness: &Harness, is_synchronized: bool) {
+    harness.cluster.nodes.iter().for_each(|node| node.clock.is_synchronized.set(is_synchronized));
+}
+
+#[test]
+fn start_of_all_nodes_with_wrong_clocks_expires_nothing() {
+    // Without a reboot, the boot clock exposes even a clock that claims to be synchronized.
+    for (nodes, is_reboot, offset_ms) in
+        [(1, false, YEAR_MS), (1, true, YEAR_MS), (3, true, YEAR_MS), (1, true, -YEAR_MS)]
+    {
+        let harness = start(nodes);
+        set_synchronized(&harness, !is_reboot);
+        for is_reboot in [is_reboot, false, is_reboot] {
+            restart_all(&harness, nodes, is_reboot, offset_ms);
+            assert!(exists(&harness, "month") && problems(&harness).starts_with("clock jump"));
+        }
+        assert_ttl_keeps_its_length(&harness);
+        set_clocks(&harness, 0);
+        assert!(exists(&harness, "month") && has_true_timestamp(&harness, 0, "key"));
+        assert_eq!(problems(&harness), "");
+        harness.cluster.clear();
+    }
+}
+
+#[test]
+fn downtime_counts_once_the_boot_clock_a_time_service_a_peer_or_the_operator_confirms_it() {
+    let confirmations: [(usize, fn(&Harness)); 3] = [
+        (1, |harness| set_synchronized(harness, true)),
+        (3, |harness| harness.cluster.nodes[1].clock.is_synchronized.set(true)),
+        (1, |harness| {
+            let survey = harness.survey();
+            assert!(survey.replies.values().flatten().all(|status| accept(harness, status.clock_step_ms)));
+        }),
+    ];
+    for (nodes, confirm) in confirmations {
+        let harness = start(nodes);
+        set_synchronized(&harness, false);
+        put(&harness, "quarter", 900_000);
+        (0..nodes).for_each(|n| harness.cluster.kill(n, false));
+        harness.sleep(1_000_000);
+        restart_all(&harness, nodes, false, 0);
+        assert!(!exists(&harness, "quarter") && problems(&harness).is_empty());
+
+        restart_all(&harness, nodes, true, YEAR_MS);
+        assert!(exists(&harness, "month"));
+        confirm(&harness);
+        harness.sleep(3_000);
+        assert!(!exists(&harness, "month") && problems(&harness).is_empty(), "{}", problems(&harness));
+        harness.cluster.clear();
+    }
+}
+
 #[test]
 fn added_store_ignores_a_jump_from_before_the_map_lists_it() {
     let harness = start(1);

@@ -1,6 +1,6 @@
 //! The durable part of a store's lineage (FORMAT.md §4.4).
 
-use crate::clock::Jump;
+use crate::clock::{Jump, Mark};
 use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::greeting::{BOOTS_MAX, Boot, History, Rollback};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
@@ -54,6 +54,9 @@ pub struct Record {
     pub(super) unjudged: Option<Unjudged>,
     /// The jump of the system clock that the next boot should ignore too.
     pub clock_jump: Option<Jump>,
+    /// A recent steady time, from which the next boot continues if its system clock is in doubt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_mark: Option<Mark>,
     /// The replicas that differ from the majority of their shard. They must not run.
     pub diverged: BTreeSet<ReplicaName>,
     /// The replicas that have lost writes in a rollback of this store. They must not run either.

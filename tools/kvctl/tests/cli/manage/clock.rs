@@ -63,3 +63,24 @@ fn jump_expires_keys_only_once_it_is_confirmed() {
     cluster.wait("status", 0, |_| true);
     cluster.fails("get month", 1, &["not found"]);
 }
+
+#[test]
+fn one_start_with_a_clock_that_is_ahead_deletes_no_key() {
+    let Some(library) = libfaketime() else { return };
+    let mut cluster = Cluster::new(1, 1);
+    cluster.start_with(1, &[]);
+    cluster.wait("status", 0, |_| true);
+    cluster.ok("put quarter 1 --ttl 90d");
+    cluster.stop(1);
+
+    let preload = format!("LD_PRELOAD={library}");
+    cluster.start_under(&[&preload, "FAKETIME=+400d", "FAKETIME_DONT_FAKE_MONOTONIC=1"], 1, &[]);
+    cluster.wait("status", 1, |status| column(&status["problems"], "cause") == ["clock_jump"]);
+    cluster.ok("put other 1");
+    assert_eq!(cluster.ok("get quarter"), "1");
+    cluster.stop(1);
+
+    cluster.start_with(1, &[]);
+    cluster.wait("status", 0, |_| true);
+    assert_eq!(cluster.ok("get quarter"), "1");
+}

@@ -6,6 +6,7 @@ use crate::world::executor::TaskGroup;
 use crate::world::host::VirtualHost;
 use crate::world::net::{EventSink, Net};
 use bytes::Bytes;
+use ringkv_core::clock::Source;
 use ringkv_core::gossip::{Event, Gossip, Identity, Output, Settings, State};
 use ringkv_shard::host::{Host, HostExt};
 use ringkv_shard::node_context::NodeContext;
@@ -127,6 +128,10 @@ impl NodeContext for SimContext {
     fn announced_address(&self, node: NodeId) -> Option<Address> {
         let gossip = self.gossip.borrow();
         gossip.node(self.host.now(), node).filter(|status| status.boot > 0).map(|status| status.details.address.clone())
+    }
+
+    fn clock_source(&self) -> Source {
+        self.host.clock().source()
     }
 
     fn is_down(&self, node: NodeId) -> bool {

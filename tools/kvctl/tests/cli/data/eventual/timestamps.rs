@@ -49,9 +49,10 @@ fn delete_under_a_wrong_clock_makes_no_put_of_another_key_lose() {
     cache.w(3).put("deleted", "v").wait().unwrap();
     (1..=3).for_each(|node| _ = cluster.stop(node));
 
-    // Each write goes to the only running node, so only the timestamps order the writes.
+    // Each write goes to the only running node, so only the timestamps order the writes. The node would ignore a clock
+    // that is 10 minutes ahead.
     let preload = format!("LD_PRELOAD={library}");
-    cluster.start_under(&[&preload, "FAKETIME=+1y", "FAKETIME_DONT_FAKE_MONOTONIC=1"], 1, &[]);
+    cluster.start_under(&[&preload, "FAKETIME=+8m", "FAKETIME_DONT_FAKE_MONOTONIC=1"], 1, &[]);
     cache.w(1).delete("deleted").wait().unwrap();
     cluster.stop(1);
     for (node, value) in [(1, "older"), (2, "newer")] {
