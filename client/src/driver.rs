@@ -232,8 +232,9 @@ impl Driver {
             if events.pending_calls > 1 || !has_other_workers {
                 yield_to_ready_tasks().await;
             }
-            let now = clock::now();
             self.receiver.try_recv(&mut events);
+            // The stores rely on each call having begun by the time at which the session sends it.
+            let now = clock::now();
             self.handle_network_events(now, &mut events);
             let interval_ns = now.boot_ns.saturating_sub(sliced_ns);
             let overdue = if has_backlog { overdue(events.calls.len(), interval_ns) } else { 0 };

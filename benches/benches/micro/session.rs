@@ -103,7 +103,9 @@ impl Harness {
             decoder.feed(&bytes);
             let mut out = Vec::new();
             while let Some(message) = decoder.next().expect("the session sends valid frames") {
-                encode_reply(&self.map, &self.value, message, &mut out);
+                if message.kind != Kind::Clock {
+                    encode_reply(&self.map, &self.value, message, &mut out);
+                }
             }
             replies.push((key, Bytes::from(out)));
         }

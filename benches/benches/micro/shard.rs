@@ -177,6 +177,11 @@ impl Harness {
 
     /// Writes all keys in requests of 512 per shard. Retries rejected requests until the shard has a leader.
     fn load(&mut self) {
+        // Without a reading of the client's clock, no read would use the lease.
+        let mut reading = Vec::new();
+        frame::encode(Kind::Clock, 0, &[], &mut reading);
+        self.request(&reading.into(), 0);
+        self.poll();
         let finder = self.map.shard_locator();
         let mut seq = 0;
         let mut by_shard: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();

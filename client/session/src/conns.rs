@@ -15,6 +15,7 @@ use ringkv_wire::frame::Decoder;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::limits;
+use ringkv_wire::protocol::Feature;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
@@ -57,6 +58,8 @@ pub(crate) struct Conn {
     /// reply, it is at least 1 s.
     pub timeout_ns: u64,
     pub clock: ConnClock,
+    /// The time until which the last reading of this client's clock covers further reads.
+    pub reading_until_ns: u64,
     pub decoder: Decoder,
     /// The IDs of the requests in flight, of all kinds and in no order.
     pub in_flight: Vec<u64>,
@@ -84,6 +87,11 @@ pub(crate) struct Conn {
 }
 
 impl Conn {
+    /// Returns whether the store's release has `feature`.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.hello.as_ref().is_some_and(|hello| hello.versions.1 >= feature.version())
+    }
+
     /// Returns the time until which the store's last report of progress holds, or 0.
     pub fn progress_until_ns(&self) -> u64 {
         self.progress_ns.map_or(0, |at_ns| at_ns + PROGRESS_NS)
@@ -245,6 +253,7 @@ impl Conns {
             dialed_ns: now_ns,
             timeout_ns: 0,
             clock: ConnClock::default(),
+            reading_until_ns: 0,
             decoder,
             in_flight: Vec::new(),
             requests: 0,

@@ -10,6 +10,7 @@
 //! - [`link_health`] tells all protocols whether another store is reachable.
 //! - [`commit_time`] scales the timeouts to the speed of the cluster.
 //! - [`freshness`] bounds the staleness of a follower's state.
+//! - [`client_clock`] shows a store that its clock has stood still.
 //! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
 //! - [`lineage`] finds copied and rolled-back data directories, and [`verifier`] replicas that differ.
 //! - [`clock`] hides the large steps of the system clock.
@@ -44,4 +45,4 @@ pub mod transaction;
 
 pub use cluster::{gossip, leadership, meta, planner, recovery, reporter, restart_lease, spreading};
 pub use integrity::{clock, lineage, verifier};
-pub use replica::{admission, change_log, command, freshness, lock_queue, sessions};
+pub use replica::{admission, change_log, client_clock, command, freshness, lock_queue, sessions};

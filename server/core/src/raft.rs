@@ -447,6 +447,11 @@ impl Raft {
             && self.commit >= self.leader_state.term_start
     }
 
+    /// Returns the boot time at which the leader sent the round that has granted its latest lease, or 0.
+    pub fn lease_start_ns(&self) -> u64 {
+        self.leader_state.lease_until_ns.saturating_sub(read_index::LEASE_NS)
+    }
+
     /// Returns whether a read that arrived at `now` may be served immediately from the state at index `applied`.
     ///
     /// This is the fast path for lease reads (dissertation §6.4.1); it needs no step. The lease must be valid, and

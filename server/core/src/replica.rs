@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod change_log;
+pub mod client_clock;
 pub mod command;
 pub mod freshness;
 pub mod lock_queue;

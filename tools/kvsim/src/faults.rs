@@ -188,7 +188,9 @@ impl Fault {
             ClientKill | ClientPause | ClientClockJump => self.inject_client_fault().await,
             ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault().await,
             Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
-            | OldMessages | LateRequests | BadLink | CorruptLink | BlockUdp | BlockTcp => self.inject_net_fault().await,
+            | OldMessages | LateRequests | BadLink | CorruptLink | BlockUdp | BlockTcp | PauseMachine => {
+                self.inject_net_fault().await
+            }
             SwapAddresses => self.swap_addresses().await,
             ChangeAddress => self.change_addresses().await,
             FailedLookup => self.fail_lookups().await,

@@ -15,7 +15,8 @@ use std::time::Duration;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadLevel {
-    /// Linearizable, from the leader. It uses its lease if that is valid, and ReadIndex otherwise.
+    /// Linearizable, from the leader. It uses its lease if that is valid by both its own clock and the client's, and
+    /// ReadIndex otherwise.
     #[default]
     Linearizable,
     /// Linearizable, from the leader. It always uses ReadIndex, which costs a round trip to a quorum but does not

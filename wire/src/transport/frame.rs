@@ -61,6 +61,8 @@ pub enum Kind {
     Query = 13,
     /// The result of a query.
     QueryReply = 14,
+    /// An empty message whose ID is a reading of the client's boot clock, in ns. It gets no reply.
+    Clock = 15,
     /// Raft messages between stores.
     Peer = 16,
     /// Snapshot messages between stores.

@@ -62,6 +62,8 @@ pub enum Feature {
     AbsentSince,
     /// The earlier owners of eventual shards in the map, and the stale revision in the messages of their replicas.
     PastOwners,
+    /// The readings of a client's clock, without which a store trusts no lease. Each connection negotiates them.
+    ClockReadings,
 }
 
 impl Feature {
@@ -69,7 +71,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::Sweeps | Feature::MetaNotices | Feature::CachedReads => 13,
-            Feature::AbsentSince | Feature::PastOwners => 14,
+            Feature::AbsentSince | Feature::PastOwners | Feature::ClockReadings => 14,
         }
     }
 }

@@ -12,7 +12,9 @@ use crate::stats::SessionStats;
 use bytes::Bytes;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::limits::CLOCK_READING_NS;
 use ringkv_wire::msg::client::{StatusHeader, StatusRequest};
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -208,6 +210,13 @@ impl Requests {
     ) -> Option<(u64, &'c mut Vec<u8>)> {
         let conn = conns.table.get_mut(&request.conn)?;
         request.store = conn.store.unwrap_or_default();
+        let is_read = matches!(request.kind, RequestKind::Read(_) | RequestKind::Query(..));
+        // The store needs this client's clock to notice a pause of its own, which would outdate its leases.
+        if is_read && now.boot_ns >= conn.reading_until_ns && conn.supports(Feature::ClockReadings) {
+            conns.with_output.extend(conn.out.is_empty().then_some(request.conn));
+            frame::encode(Kind::Clock, now.boot_ns, &[], &mut conn.out);
+            conn.reading_until_ns = now.boot_ns + CLOCK_READING_NS;
+        }
         if let Some(in_flight) = request.kind.window(conn) {
             *in_flight += 1;
             request.bytes = body_bytes;

@@ -21,6 +21,6 @@ crate::counters! {
     reads_by_lease,
     /// Read requests confirmed by a ReadIndex heartbeat round.
     reads_by_read_index,
-    /// Read requests that fell back to ReadIndex because the lease had expired.
+    /// Read requests that arrived after the lease had expired.
     leases_expired,
 }

@@ -121,7 +121,7 @@ impl Raft {
             return out.reads.push(ReadState { token, index: Err(Rejection::Busy) });
         }
         let had_lease = self.leader_state.lease_until_ns > 0 && self.now.boot_ns >= self.leader_state.lease_until_ns;
-        self.counters.leases_expired += u64::from(!read_index && had_lease);
+        self.counters.leases_expired += u64::from(had_lease);
         // A new leader does not know the true commit index until the first entry of its term commits (Raft §8), so the
         // read waits at least for that entry.
         let index = self.commit.max(self.leader_state.term_start);

@@ -49,6 +49,8 @@ pub(super) struct Cluster {
     time: ClusterTime,
     /// The controller's replies, each with the time at which the store must be known to have led.
     unconfirmed: VecDeque<(Now, StoreId, MetaMessage)>,
+    /// The arrival of the controller's latest command.
+    last_command: Now,
     /// The meta messages that this store has sent to itself since the last tick.
     loopback: Vec<MetaMessage>,
     /// The stores that the roll call has yet to ask.
@@ -71,6 +73,7 @@ impl Cluster {
             meta: MetaLeader::Inactive,
             time: ClusterTime::default(),
             unconfirmed: VecDeque::new(),
+            last_command: Now { boot_ns: 0, wall_ms: 0 },
             loopback: Vec::new(),
             uncalled: BTreeSet::new(),
             next_call_ns: 0,
@@ -171,6 +174,7 @@ impl ClusterHandler<'_> {
             MetaMessage::Request(request, token) => {
                 if let Some(controller) = self.controller() {
                     controller.on_request(from, request, token);
+                    self.confirm_command(now);
                     self.cluster.wake();
                 }
             }

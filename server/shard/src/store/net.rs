@@ -15,12 +15,11 @@ mod progress;
 mod shared_frames;
 mod windows;
 
-pub(super) use self::inbound::Inbound;
+pub(super) use self::inbound::{Conns, Inbound};
 pub(super) use self::ingress::{Deferred, ReadParts};
 pub(super) use self::peers::PeerLinks;
 pub(super) use self::shared_frames::Insertions;
 
-use self::inbound::Conns;
 use self::ingress::Ingress;
 use self::windows::Windows;
 use crate::host::{ConnId, SharedHost};

@@ -138,6 +138,8 @@ pub enum FaultKind {
     ClientPause,
     /// A client's wall clock jumps by up to 10 years.
     ClientClockJump,
+    /// A node's virtual machine is paused for up to 2 s. Its boot-time clock stops, and its peers' packets are lost.
+    PauseMachine,
 }
 
 impl FaultKind {
@@ -150,7 +152,7 @@ impl FaultKind {
     /// The kinds that a run has if it has a feature.
     pub const OF_FEATURES: [(Feature, &[FaultKind]); 3] = [
         (Feature::AddedStores, &[FaultKind::AddStores]),
-        (Feature::GrayFailures, &[FaultKind::GrayFailure, FaultKind::GrayFailure]),
+        (Feature::GrayFailures, &[FaultKind::GrayFailure, FaultKind::GrayFailure, FaultKind::PauseMachine]),
         (Feature::ClientFaults, &[FaultKind::ClientPause, FaultKind::ClientClockJump]),
     ];
 

@@ -8,6 +8,7 @@ impl Fault {
     pub(super) async fn inject_net_fault(&self) {
         match self.kind {
             FaultKind::Isolate => self.isolate().await,
+            FaultKind::PauseMachine => self.pause_machine().await,
             FaultKind::Partition => self.partition().await,
             FaultKind::PartitionPair | FaultKind::PartitionOneWay => {
                 self.partition_pair(self.kind == FaultKind::PartitionPair).await
@@ -90,6 +91,18 @@ impl Fault {
         self.set_partition(&[isolated], &others, true);
         self.sleep_between_ms(50, 6_000).await;
         self.set_partition(&[isolated], &others, false);
+    }
+
+    async fn pause_machine(&self) {
+        let n = self.random_node();
+        let paused = self.nodes()[n].machine;
+        let mut peers = self.machines();
+        peers.retain(|machine| *machine != paused);
+        self.cluster().pause_machine(n);
+        self.set_partition(&[paused], &peers, true);
+        self.sleep_between_ms(20, 2_000).await;
+        self.cluster().pause(n, false);
+        self.set_partition(&[paused], &peers, false);
     }
 
     async fn partition_client(&self) {

@@ -12,7 +12,8 @@ pub enum Feature {
     Faults,
     /// The faults start 3 times as often.
     DenseFaults,
-    /// A node fails in part for a few seconds: it loses some packets, lacks CPU time, or has a narrow link.
+    /// A node fails in part for a few seconds: it loses some packets, lacks CPU time, has a narrow link, or is paused
+    /// with its clock.
     GrayFailures,
     /// Clients pause, and their wall clocks jump.
     ClientFaults,

@@ -39,8 +39,9 @@ use std::sync::Arc;
 const DEADLINE_MS: u32 = 2_000;
 /// The probe reads from every store that has had a replica in this many of the newest maps.
 const RECENT_MAPS: usize = 4;
-/// The longest time before the probe connects to the stores of a new node.
-const MAP_POLL_NS: u64 = 200_000_000;
+/// The interval at which the probe looks for new nodes, and sends its clock. Without recent readings, its reads would
+/// not use the leases.
+const POLL_NS: u64 = 100_000_000;
 
 /// A request in flight, with its index in the history.
 enum PendingRequest {
@@ -97,9 +98,14 @@ impl StaleReadProbe {
 
     async fn drive(&self) {
         let mut events = Vec::new();
+        let mut next_poll_ns = 0;
         loop {
+            if self.host.boot_ns() >= next_poll_ns {
+                next_poll_ns = self.host.boot_ns() + POLL_NS;
+                self.conns.borrow().send_clock_to_all();
+            }
             let until_ns = self.conns.borrow_mut().connect(&self.checker.newest_map());
-            self.host.wait(until_ns.min(self.host.now().boot_ns + MAP_POLL_NS)).await;
+            self.host.wait(until_ns.min(next_poll_ns)).await;
             self.host.take_events(&mut events);
             for event in events.drain(..) {
                 let messages = self.conns.borrow_mut().on_event(event);
@@ -159,6 +165,7 @@ impl StaleReadProbe {
         let mut body = Vec::new();
         let keys = std::iter::once((KEYSPACE, &key[..]));
         ReadRequest::encode_from_iter(&self.header(shard), self.level, keys, &mut body);
+        self.conns.borrow().send_clock(store);
         self.conns.borrow().send(store, frame::Kind::Read, pending.len() as u64, &body);
     }
 

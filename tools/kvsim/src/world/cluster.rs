@@ -281,6 +281,7 @@ impl Cluster {
         self.record(n, Event::Killed(power_loss));
         self.exec.kill(group);
         node.is_paused.set(false);
+        node.clock.resume(self.exec.now_ns());
         self.net.process_died(group, power_loss);
         for running in node.stores.take() {
             self.collect_counters(&running);
@@ -339,6 +340,17 @@ impl Cluster {
             self.exec.pause(group, paused);
             self.nodes[n].is_paused.set(paused);
             self.record(n, Event::Paused(paused));
+        }
+        if !paused {
+            self.nodes[n].clock.resume(self.exec.now_ns());
+        }
+    }
+
+    /// Pauses node `n` together with its boot-time clock, until [`Cluster::pause`] resumes it.
+    pub fn pause_machine(&self, n: usize) {
+        if self.nodes[n].process.get().is_some() {
+            self.pause(n, true);
+            self.nodes[n].clock.stop(self.exec.now_ns());
         }
     }
 

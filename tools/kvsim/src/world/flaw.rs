@@ -63,6 +63,10 @@ pub trait Flaw {
     }
     /// Edits a client request before the store receives it.
     fn on_request(&self, _request: &mut Message) {}
+    /// Maps a reading of a client's clock to the one that the store receives.
+    fn client_clock_ns(&self, reading_ns: u64) -> u64 {
+        reading_ns
+    }
     /// Edits a message before it is sent to a client.
     fn on_reply(&self, _reply: &mut Message) {}
     /// Returns whether to hold back peer input for one event-loop iteration, so that client input is handled first.

@@ -20,6 +20,8 @@ use std::sync::Arc;
 const START_RETRY_NS: u64 = 20_000_000;
 /// The shortest time for which the controller runs after a lease has ended, ns. Its replies wait for the next lease.
 const LEASE_GRACE_NS: u64 = 500_000_000;
+/// Interval at which the leader checks whether a quorum has confirmed the controller's replies, ns.
+const CONFIRM_POLL_NS: u64 = 1_000_000;
 /// A new leader announces itself to all stores only if there are at most this many, because each needs a connection.
 /// Otherwise it tells the meta replicas, which the other stores ask when a report gets no reply.
 const ANNOUNCEMENTS_MAX: usize = 256;
@@ -67,7 +69,11 @@ impl ClusterHandler<'_> {
             return now.boot_ns + START_RETRY_NS;
         }
         match self.cluster.meta {
-            MetaLeader::Active(term, _) if term == current => return self.poll_controller(now, slot),
+            MetaLeader::Active(term, _) if term == current => {
+                let next_ns = self.poll_controller(now, slot);
+                let awaits_quorum = !self.cluster.unconfirmed.is_empty();
+                return if awaits_quorum { next_ns.min(now.boot_ns + CONFIRM_POLL_NS) } else { next_ns };
+            }
             MetaLeader::Loading(term) if term == current => {}
             _ if replica.unapplied_entries() > 0 => return now.boot_ns + START_RETRY_NS,
             _ => {
@@ -82,13 +88,22 @@ impl ClusterHandler<'_> {
         u64::MAX
     }
 
-    /// Sends the replies that the controller gave while this store had the lease. Usually that is known at once.
+    /// Starts the heartbeat round for which the reply to a new command waits. An earlier lease proves nothing after a
+    /// pause of this machine.
+    pub(super) fn confirm_command(&mut self, now: Now) {
+        self.cluster.last_command = now;
+        if let Some((slot, _)) = self.meta_leadership() {
+            self.raft().confirm_leadership(now, slot);
+        }
+    }
+
+    /// Sends the replies that a heartbeat round has confirmed.
     fn send_confirmed_replies(&mut self, slot: Slot) {
         if self.controller().is_none() {
             self.cluster.unconfirmed.clear();
         }
         while let Some((_, to, reply)) =
-            self.cluster.unconfirmed.pop_front_if(|it| self.shards[slot].replica.has_lease(it.0))
+            self.cluster.unconfirmed.pop_front_if(|it| self.shards[slot].replica.has_lease_since(it.0))
         {
             self.send_meta(to, reply);
         }
@@ -139,9 +154,9 @@ impl ClusterHandler<'_> {
         let next_ns = controller.deadline_ns();
         let passes = controller.passes() - earlier_passes;
         self.counters.controller_passes += passes;
-        self.cluster
-            .unconfirmed
-            .extend(out.replies.into_iter().map(|(to, id, it)| (now, to, MetaMessage::Reply(id, it))));
+        let since = self.cluster.last_command;
+        let replies = out.replies.into_iter().map(|(to, id, reply)| (since, to, MetaMessage::Reply(id, reply)));
+        self.cluster.unconfirmed.extend(replies);
         self.cluster.unconfirmed.extend(out.redundant.into_iter().map(|to| (now, to, MetaMessage::Redundant)));
         out.roll_call.into_iter().for_each(|to| self.send_meta(to, MetaMessage::RollCall));
         out.describe.into_iter().for_each(|(to, ticket)| self.send_meta(to, MetaMessage::Describe(ticket)));

@@ -206,6 +206,11 @@ impl RaftReplica {
         self.raft.has_lease(now)
     }
 
+    /// Returns whether a quorum has confirmed the replica as its leader in a round that began at `since` or later.
+    pub(crate) fn has_lease_since(&self, since: Now) -> bool {
+        self.raft.has_lease(since) && self.raft.lease_start_ns() >= since.boot_ns
+    }
+
     /// Returns the leader's store as far as this replica knows.
     pub(crate) fn leader_hint(&self) -> Option<StoreId> {
         self.raft.leader().map(|leader| leader.store)

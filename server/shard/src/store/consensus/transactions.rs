@@ -16,7 +16,9 @@ pub(super) use waits::Waiting;
 use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
+use ringkv_core::effects::ReadState;
 use ringkv_core::link_health::LinkHealth;
+use ringkv_core::raft::Input;
 use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Counts, OldestLock, Origin, Reply, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
@@ -27,7 +29,7 @@ use ringkv_wire::msg::heartbeat::Priority;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::Record;
-use ringkv_wire::transaction::peer::{Body, Message};
+use ringkv_wire::transaction::peer::{Body, Message, Vote};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A message of at least this size travels alone over the bulk link. Smaller ones share frames up to this size.
@@ -51,6 +53,14 @@ struct ShardLeader {
     /// The index of its entry before that one, or 0.
     previous_index: u64,
     next_proposal_ns: u64,
+    /// The votes that wait for a ReadIndex round, by its token. See [`is_early_failure`].
+    unconfirmed_votes: BTreeMap<u64, Vec<Message>>,
+}
+
+/// Returns whether `message` is the vote of a part that has failed without an entry. Its leader has read the key under
+/// a lease, which a pause of its machine may have outdated.
+fn is_early_failure(message: &Message) -> bool {
+    matches!(&message.body, Body::Vote(Vote::Evaluated(result)) if result.index == 0)
 }
 
 impl ShardLeader {
@@ -81,6 +91,7 @@ pub(crate) struct Transactions {
     touched: BTreeSet<ShardId>,
     /// The messages of this iteration.
     inbox: VecDeque<Received>,
+    confirmed_votes: VecDeque<Message>,
     /// The encoded messages of this iteration, by receiver.
     outbox: BTreeMap<StoreId, Vec<u8>>,
     routes: Routes,
@@ -96,12 +107,18 @@ impl Transactions {
     /// Returns whether [`TransactionHandler::run_transactions`] has input.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        !self.touched.is_empty() || !self.inbox.is_empty() || !self.ended.is_empty()
+        !self.touched.is_empty() || !self.inbox.is_empty() || !self.ended.is_empty() || !self.confirmed_votes.is_empty()
     }
 
     /// Returns the time of the next timeout, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
         if self.leaders.is_empty() { u64::MAX } else { self.due_ns }
+    }
+
+    /// Releases or drops the votes that have waited for a ReadIndex round. The coordinator repeats a dropped part.
+    pub(super) fn on_round_ended(&mut self, shard: ShardId, round: &ReadState) {
+        let votes = self.leaders.get_mut(&shard).and_then(|leader| leader.unconfirmed_votes.remove(&round.token));
+        self.confirmed_votes.extend(votes.filter(|_| round.index.is_ok()).into_iter().flatten());
     }
 
     /// Queues the messages of a frame from `peer`.
@@ -205,7 +222,15 @@ impl RaftHandler<'_> {
         touched.insert(key.shard);
         let leader = leaders.entry(key.shard).or_insert_with(|| {
             let core = Leader::new(now.boot_ns, key.shard, replica.term(), &replica.transactions);
-            ShardLeader { key, term: replica.term(), core, last_index: 0, previous_index: 0, next_proposal_ns: 0 }
+            ShardLeader {
+                key,
+                term: replica.term(),
+                core,
+                last_index: 0,
+                previous_index: 0,
+                next_proposal_ns: 0,
+                unconfirmed_votes: BTreeMap::new(),
+            }
         });
         debug_assert_eq!(leader.term, replica.term(), "the locks of an earlier term must not be used");
         Ok(&mut leader.core)
@@ -242,6 +267,8 @@ impl TransactionHandler<'_> {
             // All messages come first, so that their records share entries.
             if let Some(leader) = self.consensus.transactions.ended.pop() {
                 self.end_leader(now, leader);
+            } else if let Some(vote) = self.consensus.transactions.confirmed_votes.pop_front() {
+                self.send(now, vote);
             } else if let Some(Received { peer, message }) = self.consensus.transactions.inbox.pop_front() {
                 self.on_received(now, peer, message);
             } else if let Some(shard) = self.consensus.transactions.touched.pop_first() {
@@ -347,7 +374,9 @@ impl TransactionHandler<'_> {
         self.carry_out(now, shard);
         let Transactions { leaders, due_ns, .. } = &mut self.consensus.transactions;
         match leaders.get(&shard) {
-            Some(leader) if leader.core.has_ended(now.boot_ns) => _ = leaders.remove(&shard),
+            Some(leader) if leader.core.has_ended(now.boot_ns) && leader.unconfirmed_votes.is_empty() => {
+                _ = leaders.remove(&shard)
+            }
             Some(leader) => *due_ns = leader.core.next_deadline_ns().min(*due_ns),
             None => {}
         }
@@ -386,11 +415,23 @@ impl TransactionHandler<'_> {
     /// Carries out the output of the leader of `shard`.
     fn carry_out(&mut self, now: Now, shard: ShardId) {
         if let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) {
-            let output = PendingOutput::from(&mut leader.core);
+            let mut output = PendingOutput::from(&mut leader.core);
             for scan in std::mem::take(&mut leader.core.out.scans) {
                 self.start_scan(now, shard, scan);
             }
+            let votes = Vec::from_iter(output.messages.extract_if(.., |message| is_early_failure(message)));
+            if !votes.is_empty() {
+                self.confirm_votes(now, shard, votes);
+            }
             self.send_output(now, shard, output);
+        }
+    }
+
+    fn confirm_votes(&mut self, now: Now, shard: ShardId, votes: Vec<Message>) {
+        let token = self.consensus.new_token();
+        if let Some((slot, leader)) = self.shards.slot(shard).zip(self.consensus.transactions.leaders.get_mut(&shard)) {
+            leader.unconfirmed_votes.insert(token, votes);
+            self.raft().step(slot, now, Input::Read { token, read_index: true });
         }
     }
 

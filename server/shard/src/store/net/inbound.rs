@@ -16,6 +16,7 @@ use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::{Insertions, SharedFrames};
 use bytes::Bytes;
 use ringkv_core::access::{Principal, authorize};
+use ringkv_core::client_clock::ClientClock;
 use ringkv_core::share::{Shares, Tenant};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
@@ -59,6 +60,7 @@ struct Conn {
     opened_ns: u64,
     /// Time at which bytes last arrived, boot ns.
     received_ns: u64,
+    clock: ClientClock,
     decoder: Decoder,
     /// This connection's contribution to `Conns::client_partial_bytes` or `Conns::peer_partial_bytes`.
     partial_bytes: usize,
@@ -150,6 +152,12 @@ impl Conn {
 }
 
 impl Conns {
+    /// Returns [`ClientClock::unpaused_ns`] for a read of `conn`.
+    #[inline]
+    pub(crate) fn unpaused_ns(&self, conn: ConnId, since_ns: u64, now_ns: u64) -> u64 {
+        self.open.get(&conn).map_or(u64::MAX, |open| open.clock.unpaused_ns(since_ns, now_ns))
+    }
+
     /// Returns the buffer for encoding one reply, and counts the request as answered. Returns `None` if the connection
     /// is closed.
     pub(crate) fn reply_buffer(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
@@ -379,7 +387,7 @@ impl NetHandler<'_> {
         }
     }
 
-    /// Checks the sender's rights and the connection's limits. Returns `None` after it has refused the message.
+    /// Checks the sender's rights and the connection's limits. Returns `None` if the message needs no handler.
     fn admit(&mut self, now: Now, conn: ConnId, message: Message) -> Option<Inbound> {
         let open = self.net.conns.open.get_mut(&conn)?;
         if open.principal.token().is_some_and(|token| token.has_expired(now.wall_ms)) {
@@ -395,6 +403,10 @@ impl NetHandler<'_> {
             ReplyTo { conn, tenant: open.tenant, charge: 0, id: message.id, part: None, received_ns: now.boot_ns, op };
         if let Err(denial) = authorize(&self.env.map, &open.principal, open.role, &message) {
             self.deny(reply_to, message.kind, denial);
+            return None;
+        }
+        if message.kind == Kind::Clock {
+            open.clock.on_reading(message.id, now.boot_ns);
             return None;
         }
         // Raft's flow control limits the messages of peers, so they do not count as in flight.

@@ -100,6 +100,18 @@ impl Connections {
         self.conns.get(&store).is_some_and(|link| link.open)
     }
 
+    /// Sends a reading of the probe's clock to `store`, if it is connected.
+    pub fn send_clock(&self, store: StoreId) {
+        if self.is_connected(store) {
+            self.send(store, frame::Kind::Clock, self.host.boot_ns(), &[]);
+        }
+    }
+
+    /// Sends a reading of the probe's clock to each connected store.
+    pub fn send_clock_to_all(&self) {
+        self.conns.keys().for_each(|&store| self.send_clock(store));
+    }
+
     /// Sends a message to `store`, or drops it if there is no connection.
     pub fn send(&self, store: StoreId, kind: frame::Kind, id: u64, body: &[u8]) {
         let mut out = Vec::new();

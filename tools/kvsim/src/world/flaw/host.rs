@@ -143,6 +143,7 @@ impl Inner {
                 message.body = Bytes::from(body);
             }
             (Kind::Write | Kind::Read | Kind::Query | Kind::Eventual, None) => self.flaw.on_request(&mut message),
+            (Kind::Clock, None) => message.id = self.flaw.client_clock_ns(message.id),
             _ => {}
         }
         encode(message.kind, message.id, &message.body, out);

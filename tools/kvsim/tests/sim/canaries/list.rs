@@ -101,7 +101,7 @@ pub const BENIGN: &[Canary] = &[
         Box::new(move |ctx| Rc::new(ReplaysOldMessages::new(ctx, &received)))
     }),
     benign("late heartbeat replies", || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtSend))),
-    benign("clients before peers after a pause", || always(|| ClientsFirst::new(false))),
+    benign("clients before peers after a pause", || always(ClientsFirst::default)),
 ];
 
 const fn benign(name: &'static str, factory: fn() -> FlawFactory) -> Canary {

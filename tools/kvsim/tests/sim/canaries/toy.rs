@@ -138,6 +138,7 @@ impl ToyStore {
                 self.config.map.encode(&mut body);
                 Kind::MapReply
             }
+            Kind::Clock => return,
             other => panic!("{other:?}"),
         };
         let mut frame = Vec::new();

@@ -111,3 +111,33 @@ fn each_deleted_replica_frees_its_memory_although_the_manifest_has_no_space() {
     assert_eq!(harness.view(0).map(|view| view.memtable_bytes), Some(0));
     harness.cluster.clear();
 }
+
+#[test]
+fn paused_meta_leader_refuses_no_command_by_its_outdated_map() {
+    let harness = Setup::default().start();
+    let name = String::from("scratch");
+    let routing = Routing::Whole;
+    let create = Command::CreateKeyspace {
+        name: name.clone(),
+        routing,
+        replicas: None,
+        shards: None,
+        watch_ms: None,
+        eventual: None,
+    };
+    harness.admin(create.clone());
+    let old = harness.leader(ringkv_wire::ids::ShardId::META);
+    let machine = harness.cluster.nodes[old].machine;
+    harness.cluster.pause_machine(old);
+    harness.cut(machine, 0..3, true);
+    let admin = harness.admin_of((old + 1) % 3);
+    assert_eq!(harness.run(async move { admin.call(Command::DropKeyspace { name, id: None }).await }), Ok(()));
+    harness.cluster.pause(old, false);
+
+    let admin = harness.admin_of(old);
+    let created = harness.spawn(async move { admin.call(create).await });
+    harness.sleep(500);
+    harness.cut(machine, 0..3, false);
+    assert_eq!(harness.wait_for(created), Ok(()));
+    harness.cluster.clear();
+}

@@ -152,6 +152,48 @@ fn partitioned_replica_stops_serving_bounded_reads_and_goes_on_serving_any() {
 }
 
 #[test]
+fn paused_machine_takes_neither_its_lease_nor_its_proof_for_young() {
+    let levels = [(true, ReadLevel::Linearizable), (true, BOUNDED), (true, ReadLevel::Any), (false, BOUNDED)];
+    for ((is_leader, level), has_read) in levels.into_iter().flat_map(|case| [(case, true), (case, false)]) {
+        let harness = Setup::default().start();
+        let n = if is_leader { harness.leader(SHARD) } else { harness.follower() };
+        let [writer, neighbour, reader] = [None, Some(n), Some(n)].map(|rack| harness.reader(rack));
+        reader.put("key", "old", None);
+        harness.sleep(100);
+        // A connection without earlier reads has no readings of its client's clock.
+        for client in [&neighbour].into_iter().chain(has_read.then_some(&reader)) {
+            assert_eq!(client.get("key", level), ("old".into(), n));
+        }
+        harness.cluster.pause_machine(n);
+        harness.cut(harness.cluster.nodes[n].machine, 0..3, true);
+        harness.cut(reader.machine(), (0..3).filter(|other| *other != n), true);
+        writer.put("key", "new", None);
+        harness.sleep(BOUND.as_millis() as u64);
+        harness.cluster.pause(n, false);
+
+        match reader.try_get("key", level) {
+            Ok((_, source)) if level == ReadLevel::Any => assert!(source.staleness.is_none_or(|age| age > BOUND)),
+            result => std::assert_matches!(result, Err(Error::Deadline(_)), "{level}, {has_read}"),
+        }
+        harness.cluster.clear();
+    }
+}
+
+#[test]
+fn lease_serves_a_client_that_reads_a_few_times_per_second() {
+    let harness = Setup::default().start();
+    let reader = harness.reader(None);
+    reader.get("k1", ReadLevel::Linearizable);
+    let rounds = harness.cluster.running_counter("reads_by_read_index");
+    for pause_ms in [0, 5, 200].repeat(20) {
+        harness.sleep(pause_ms);
+        reader.get("k1", ReadLevel::Linearizable);
+    }
+    assert_eq!(harness.cluster.running_counter("reads_by_read_index"), rounds);
+    harness.cluster.clear();
+}
+
+#[test]
 fn any_needs_no_quorum_and_survives_restarts() {
     let harness = Setup::default().start();
     let reader = harness.reader(Some(0));

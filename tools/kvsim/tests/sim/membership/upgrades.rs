@@ -36,7 +36,7 @@ fn mixed_versions_serve_together_and_the_version_rises_after_the_last_upgrade() 
     let rounds = start_load(&harness);
     // The second step is a downgrade, which is possible as long as the version has not risen.
     for (n, version, expected) in
-        [(0, 13, [13, 12, 12]), (0, 12, [12; 3]), (1, 13, [12, 13, 12]), (0, 13, [13, 13, 12])]
+        [(0, 14, [14, 12, 12]), (0, 12, [12; 3]), (1, 14, [12, 14, 12]), (0, 14, [14, 14, 12])]
     {
         let before = rounds.get();
         harness.restart_with(n, version);

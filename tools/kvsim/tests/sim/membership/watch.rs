@@ -101,6 +101,32 @@ fn polling_keeps_a_cursor_fresh_and_an_absent_watcher_is_told_of_its_gap() {
 }
 
 #[test]
+fn paused_leader_neither_starts_a_watch_in_the_past_nor_refuses_a_newer_cursor() {
+    for is_new_watch in [true, false] {
+        let mut harness = Setup::default().start();
+        set_retention(&harness, Some(60_000));
+        start(&harness);
+        let old = harness.leader(SHARD);
+        harness.cluster.pause_machine(old);
+        harness.cut(harness.cluster.nodes[old].machine, 0..3, true);
+        let other = harness.new_caller(harness.cluster.net.add_machine());
+        let caller_of_old = std::mem::replace(&mut harness.caller, other);
+        put(&harness, KEY);
+        let newer = start(&harness);
+        harness.caller = caller_of_old;
+        harness.cluster.pause(old, false);
+
+        let cursor = if is_new_watch { start(&harness) } else { newer };
+        let batch = harness.spawn(resume(&harness, &cursor));
+        harness.sleep(1_000);
+        assert!(batch.borrow().is_none(), "{:?}", batch.borrow());
+        put(&harness, KEY);
+        assert_eq!(harness.wait_for(batch).map(|batch| batch.events.len()), Ok(1));
+        harness.cluster.clear();
+    }
+}
+
+#[test]
 fn thousands_of_polls_do_not_delay_other_calls_and_wake_promptly() {
     const WATCHERS: usize = 5_000;
     let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();

@@ -9,6 +9,8 @@ use ringkv_session::{Call, Command, Completion};
 #[test]
 fn read_does_not_return_a_key_that_expired_while_its_entry_waited_for_the_disks() {
     let harness = Setup::static_map().start();
+    // The first entries of the group would expire the first value too.
+    harness.sleep(500);
     let put = || {
         let command = Command::Put { keyspace: KEYSPACE, key: "lease".into(), value: "holder".into() };
         Call { ttl_ms: Some(5), timeout_ms: Some(CALL_MS), ..Call::new(command) }
@@ -17,6 +19,8 @@ fn read_does_not_return_a_key_that_expired_while_its_entry_waited_for_the_disks(
     let cluster = harness.cluster.clone();
     let (written, read) = harness.run(async move {
         let exec = &cluster.exec;
+        // The first read of a connection would wait for a ReadIndex round instead.
+        client.call(Command::Get { keyspace: KEYSPACE, key: "lease".into() }, CALL_MS, None).await;
         client.submit(put()).await;
         exec.sleep(10 * MS).await;
         cluster.nodes.iter().for_each(|node| node.latency.hang_until(exec.now_ns() + 150 * MS));

@@ -223,6 +223,9 @@ fn read_with_a_zero_bound_does_not_go_back_behind_a_follower_read() {
     let swap = compare_and_set((keys[100].clone(), versions[100]));
     let readers = [(); 8].map(|()| harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client);
     let (_, reads) = harness.run(async move {
+        // The first read of a connection does not use the lease.
+        let get = || SessionCommand::Get { keyspace: KEYSPACE, key: "new".into() };
+        futures_util::future::join_all(readers.iter().map(|reader| reader.call(get(), CALL_MS, None))).await;
         // The command delays the put on the leader only.
         cluster.nodes[leader].latency.set_slow_reads(100, 1_000 * MS);
         let put = async {
@@ -232,9 +235,8 @@ fn read_with_a_zero_bound_does_not_go_back_behind_a_follower_read() {
         };
         let reads = readers.iter().map(async |reader| {
             let finds = async |bound_ms| {
-                let get = SessionCommand::Get { keyspace: KEYSPACE, key: "new".into() };
                 let level = ReadLevel::Bounded(std::time::Duration::from_millis(bound_ms));
-                matches!(reader.call(get, CALL_MS, Some(level)).await, Completion::Get(Ok(Some(_))))
+                matches!(reader.call(get(), CALL_MS, Some(level)).await, Completion::Get(Ok(Some(_))))
             };
             cluster.exec.sleep(200 * MS).await;
             (finds(1).await, finds(0).await)

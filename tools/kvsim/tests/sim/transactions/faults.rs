@@ -1,7 +1,7 @@
 //! Transactions beside lost leaders and quorums, dropped keyspaces, full disks, corruption and watches.
 
 use super::{HOME, OTHER, Script, commit, increments, step, transaction, two_groups};
-use crate::harness::{KEYS, MS, Setup};
+use crate::harness::{CALL_MS, KEYS, MS, Setup};
 use crate::membership::watch;
 use futures_util::future::join_all;
 use kvsim::faults::lasting::LastingFault;
@@ -409,4 +409,29 @@ fn read_that_ignores_a_lock_reports_no_staleness() {
     assert_eq!(script.parts(OTHER), 1);
     script.heal();
     script.finish();
+}
+
+#[test]
+fn paused_leader_fails_no_condition_by_its_outdated_state() {
+    let script = Script::new(two_groups());
+    // The coordinator learns the route to the leader of the other shard.
+    script.commit(increments([&script.a, &script.b])).expect("the cluster is healthy");
+    script.sleep(100);
+    let old = script.leader(OTHER);
+    let map = script.cluster.map();
+    let voters = map.shard(OTHER).expect("the shard exists").stores().map(|store| script.machine(store.node));
+    let other = script.new_caller(script.cluster.net.add_machine());
+    script.cluster.pause_machine(old);
+    script.cut(script.cluster.nodes[old].machine, voters, true);
+    let delete = Command::Delete { keyspace: KEYSPACE, key: script.b.clone().into() };
+    let deleted = script.run(async move { other.client.call(delete, CALL_MS, None).await });
+    std::assert_matches!(deleted, Completion::Write(Ok(_)));
+    script.cluster.pause(old, false);
+
+    let mut claim = increments([&script.a, &script.b]);
+    let conditions = [(&script.a, Check::Present), (&script.b, Check::Absent)];
+    claim.commands[0].1.conditions.extend(conditions.map(|(key, check)| Condition { key: key.clone().into(), check }));
+    script.commit(claim).expect("the key is absent");
+    script.assert_values([&script.b], "1");
+    script.cluster.clear();
 }

@@ -1,11 +1,12 @@
 //! Linearizable reads, by leader lease or by ReadIndex (Raft dissertation §6.4).
 //!
-//! A leader with a valid lease serves a read immediately. Other reads are batched per shard and iteration, and wait
-//! first for Raft's confirmation and then for the applied index. The `lookup` module then reads the keys.
+//! A leader serves a read immediately if its lease is valid, also by the client's clock. Other reads are batched per
+//! shard and iteration, and wait first for Raft's confirmation and then for the applied index. The `lookup` module then
+//! reads the keys.
 
 use crate::metrics::Operation;
 use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead, ReadTarget};
-use crate::store::handlers::ReadHandler;
+use crate::store::handlers::{RaftHandler, ReadHandler};
 use crate::store::net::{ReadParts, ReplyTo};
 use crate::store::shard_state::Slot;
 use crate::store::slice;
@@ -107,15 +108,22 @@ impl ReadHandler<'_> {
             Err((slot, status)) => return self.replies().reject_for(slot, read.reply_to, status),
         };
         let replica = &mut self.shards[slot].replica;
-        let read_index = level == ReadLevel::ReadIndex;
+        // The store's own clock stands still while its virtual machine is paused.
+        let unpaused_ns = self.net.conns.unpaused_ns(read.reply_to.conn, replica.raft.lease_start_ns(), now.boot_ns);
+        let is_lease_young = replica.has_lease(Now { boot_ns: unpaused_ns, ..now });
+        // A poll only goes on from its cursor. `serve_watch` confirms one that would do more.
+        let is_poll = matches!(&read.target, ReadTarget::Query(query) if query.kind == QueryKind::Watch);
+        let may_use_lease = level != ReadLevel::ReadIndex && (is_lease_young || is_poll || level == ReadLevel::Any);
         // A follower may have shown the client a committed entry that this leader has not applied yet.
-        if !read_index
+        if may_use_lease
             && !replica.installing
             && replica.applied >= min_index
             && replica.raft.read_by_lease(now, replica.applied)
         {
-            return self.serve_read(slot, PendingRead { basis: ReadBasis::Lease, ..read }, store_us);
+            let basis = if is_lease_young { ReadBasis::Lease } else { ReadBasis::None };
+            return self.serve_read(slot, PendingRead { basis, ..read }, store_us);
         }
+        let read_index = level == ReadLevel::ReadIndex || !is_lease_young;
         replica.reads.new[usize::from(read_index)].push(read);
         self.shards.mark_dirty(slot);
     }
@@ -140,6 +148,7 @@ impl ReadHandler<'_> {
     /// Handles Raft's decision on a batch of reads: a read index to wait for, or a rejection.
     pub(in crate::store::consensus) fn on_read_state(&mut self, slot: Slot, read_state: ReadState) {
         let Some(mut reads) = self.shards[slot].replica.reads.awaiting_quorum.remove(&read_state.token) else {
+            self.consensus.transactions.on_round_ended(self.shards[slot].shard, &read_state);
             return self.answer_read_index_request(slot, &read_state);
         };
         match read_state.index {
@@ -198,5 +207,13 @@ impl ReadHandler<'_> {
                 self.serve_read(slot, read, store_us);
             }
         }
+    }
+}
+
+impl RaftHandler<'_> {
+    /// Asks a quorum to confirm that the replica in `slot` still leads. The round also starts a new lease.
+    pub(crate) fn confirm_leadership(&mut self, now: Now, slot: Slot) {
+        let token = self.consensus.new_token();
+        self.step(slot, now, Input::Read { token, read_index: true });
     }
 }

@@ -6,6 +6,7 @@
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
+use crate::store::net::Conns;
 use crate::store::shard_state::Slot;
 use ringkv_core::effects::ReadState;
 use ringkv_core::freshness::{Freshness, Proof, renewal_ns};
@@ -40,10 +41,16 @@ struct BoundedRead {
     min_index: u64,
 }
 
+/// Returns the greatest age that the state of `proof` can have had when the call behind `read` began, ns. Returns
+/// `u64::MAX` if the client's clock cannot rule out a pause of this machine.
+fn staleness_ns(conns: &Conns, read: &PendingRead, proof: Proof) -> u64 {
+    proof.staleness_ns(conns.unpaused_ns(read.reply_to.conn, proof.asked_ns, read.reply_to.received_ns))
+}
+
 impl BoundedRead {
     /// Returns whether the state at `applied`, for which `proof` holds, may answer the read.
-    fn accepts(&self, proof: Proof, applied: u64) -> bool {
-        match proof.staleness_ns(self.read.reply_to.received_ns) {
+    fn accepts(&self, conns: &Conns, proof: Proof, applied: u64) -> bool {
+        match staleness_ns(conns, &self.read, proof) {
             // The state has all that was committed when the read arrived. A higher `min_index` is that of an earlier
             // shard with the same ID.
             0 => true,
@@ -95,12 +102,12 @@ impl ReadHandler<'_> {
         let replica = &mut self.shards[slot].replica;
         let has_lease = replica.raft.has_lease(now);
         if has_lease && replica.applied >= replica.raft.commit() {
-            // The proof outlasts the leadership.
-            replica
-                .reads
-                .stale
-                .freshness
-                .confirm(Proof { asked_ns: now.boot_ns, log_time_ms: replica.log_time_now(now) });
+            // The proof outlasts the leadership. It dates from the start of the lease, because a pause may have
+            // followed that.
+            let asked_ns = replica.raft.lease_start_ns();
+            let log_time_ms =
+                replica.log_time_now(now).saturating_sub(now.boot_ns.saturating_sub(asked_ns) / 1_000_000);
+            replica.reads.stale.freshness.confirm(Proof { asked_ns, log_time_ms });
         }
         // A read of any age must not wait for a quorum, nor for an entry that expires a key.
         let leads = if level == ReadLevel::Any { has_lease && !self.wal.is_disk_full() } else { replica.is_leader() };
@@ -119,7 +126,7 @@ impl ReadHandler<'_> {
             return self.serve_stale_read(slot, read, proof, OnExpired::Serve);
         };
         let bounded = BoundedRead { read, bound_ns: u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX), min_index };
-        if proof.is_some_and(|proof| bounded.accepts(proof, replica.applied)) {
+        if proof.is_some_and(|proof| bounded.accepts(&self.net.conns, proof, replica.applied)) {
             self.ask_for_read_index(now, slot, renewal_ns(now.boot_ns, bounded.bound_ns));
             self.serve_stale_read(slot, bounded.read, proof, OnExpired::Retry);
         } else if replica.remote_leader().is_none() {
@@ -146,7 +153,7 @@ impl ReadHandler<'_> {
         let mut newest_ns = None;
         for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;
-            if refusal.is_none() && proof.is_some_and(|proof| held.accepts(proof, applied)) {
+            if refusal.is_none() && proof.is_some_and(|proof| held.accepts(&self.net.conns, proof, applied)) {
                 self.serve_stale_read(slot, held.read, proof, OnExpired::Retry);
             } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + PROOF_WAIT_NS {
                 self.refuse_stale_read(slot, &held.read, refusal.unwrap_or(Status::NotLeader));
@@ -175,8 +182,10 @@ impl ReadHandler<'_> {
     }
 
     fn serve_stale_read(&mut self, slot: Slot, read: PendingRead, proof: Option<Proof>, on_expired: OnExpired) {
-        let staleness_us = proof.map(|proof| proof.staleness_ns(read.reply_to.received_ns).div_ceil(1_000));
-        let basis = staleness_us.map_or(ReadBasis::None, |staleness_us| ReadBasis::Proof { staleness_us });
+        let basis = match proof.map(|proof| staleness_ns(&self.net.conns, &read, proof)) {
+            None | Some(u64::MAX) => ReadBasis::None,
+            Some(staleness_ns) => ReadBasis::Proof { staleness_us: staleness_ns.div_ceil(1_000) },
+        };
         if let ReadTarget::Keys(keys) = &read.target {
             self.counters.reads += keys.len() as u64;
             self.counters.follower_reads += if self.shards[slot].replica.is_leader() { 0 } else { keys.len() as u64 };
@@ -202,13 +211,14 @@ impl ReadHandler<'_> {
         self.send_to_member(slot, leader, PeerBody::ReadIndex { id });
     }
 
-    /// Handles a follower's request like a linearizable read. A replica that has left the voters gets no reply.
+    /// Handles a follower's request by ReadIndex, because no client's clock vouches for the lease here. A replica that
+    /// has left the voters gets no reply.
     pub(in crate::store::consensus) fn on_read_index_request(&mut self, now: Now, slot: Slot, from: MemberId, id: u64) {
         let replica = &mut self.shards[slot].replica;
         if replica.is_leader() && replica.is_voter(from) {
             let token = self.consensus.new_token();
             replica.reads.stale.follower_requests.insert(token, (from, id));
-            self.raft().step(slot, now, Input::Read { token, read_index: false });
+            self.raft().step(slot, now, Input::Read { token, read_index: true });
         }
     }
 

@@ -212,7 +212,7 @@ impl TransactionHandler<'_> {
 /// Returns the failure of a part that requires an outdated version, or the absence, of a key in memory. The part fails
 /// at this instant, and need not lock a hot key.
 fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult> {
-    // The failure names the current version, which needs the same proof as a get.
+    // The failure names the current version, so the state must be current. A ReadIndex round confirms that later.
     let replica = &state.replica;
     let may_read = replica.has_lease(now) && replica.applied >= replica.raft.commit();
     if !may_read {

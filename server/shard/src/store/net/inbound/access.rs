@@ -43,6 +43,7 @@ impl NetHandler<'_> {
             has_carried_meta: false,
             opened_ns: now.boot_ns,
             received_ns: 0,
+            clock: Default::default(),
             decoder: Decoder::new(PARTIAL_BYTES_MAX),
             partial_bytes: 0,
             shared: SharedFrames::default(),

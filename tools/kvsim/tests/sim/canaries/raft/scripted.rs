@@ -1,9 +1,10 @@
 //! Scripted tests that edit messages and clocks. The store must tolerate delayed and dropped messages, and the checkers
 //! must catch a forged map and a stopped clock.
 
-use crate::canaries::raft::time::ClientsFirst;
+use crate::canaries::raft::time::IgnoresClientClocks;
 use crate::harness::{SHARD, Setup};
 use kvsim::model::VIOLATION;
+use kvsim::world::cluster::{StoreRunner, production_runner};
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
 use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::Command;
@@ -171,8 +172,7 @@ fn reused_replica_id_is_caught() {
 
 /// Pauses the leader until its successor has overwritten a key. A read of that key is the first input after the pause.
 /// Few random runs have that order, so this canary has a script.
-fn read_from_a_paused_leader(clock_stops: bool) {
-    let runner = flawed_runner(always(move || ClientsFirst::new(clock_stops)));
+fn read_from_a_paused_leader(clock_stops: bool, runner: StoreRunner) {
     let harness = Setup { runner, ignored_violations: &[VIOLATION], ..Setup::default() }.start();
     let reader = harness.new_caller(harness.cluster.net.add_machine());
     let start_read = || {
@@ -181,7 +181,13 @@ fn read_from_a_paused_leader(clock_stops: bool) {
     };
     assert!(harness.wait_for(start_read()));
     let leader = harness.leader(SHARD);
-    harness.cluster.pause(leader, true);
+    let machine = harness.cluster.nodes[leader].machine;
+    if clock_stops {
+        harness.cluster.pause_machine(leader);
+    } else {
+        harness.cluster.pause(leader, true);
+    }
+    harness.cut(machine, 0..3, true);
     assert!(harness.put("k0", 10));
     assert_ne!(harness.leader(SHARD), leader);
     let read = start_read();
@@ -194,11 +200,12 @@ fn read_from_a_paused_leader(clock_stops: bool) {
 
 #[test]
 fn lease_expires_during_a_pause() {
-    read_from_a_paused_leader(false);
+    read_from_a_paused_leader(false, flawed_runner(always(|| IgnoresClientClocks)));
+    read_from_a_paused_leader(true, production_runner());
 }
 
 #[test]
 #[should_panic(expected = "key k0: not linearizable")]
 fn stale_read_after_a_pause_is_caught() {
-    read_from_a_paused_leader(true);
+    read_from_a_paused_leader(true, flawed_runner(always(|| IgnoresClientClocks)));
 }

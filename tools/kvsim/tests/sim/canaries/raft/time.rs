@@ -126,35 +126,17 @@ const PAUSE_THRESHOLD_NS: u64 = 100_000_000;
 /// After a pause, delivers client input before peer input. A correct store serves no lease read in between.
 #[derive(Default)]
 pub struct ClientsFirst {
-    /// Whether the boot-time clock stops during a pause, which keeps an expired lease valid.
-    clock_stops: bool,
     last_ns: Cell<u64>,
-    lost_ns: Cell<u64>,
     resumed: Cell<bool>,
-}
-
-impl ClientsFirst {
-    /// Creates the flaw. It is benign unless `clock_stops` is set, which stops the boot-time clock during pauses.
-    pub fn new(clock_stops: bool) -> ClientsFirst {
-        ClientsFirst { clock_stops, ..ClientsFirst::default() }
-    }
 }
 
 impl Flaw for ClientsFirst {
     fn now(&self, now: Now) -> Now {
         let last = self.last_ns.replace(now.boot_ns);
-        let gap = now.boot_ns.saturating_sub(last);
-        if last != 0 && gap > PAUSE_THRESHOLD_NS {
+        if last != 0 && now.boot_ns.saturating_sub(last) > PAUSE_THRESHOLD_NS {
             self.resumed.set(true);
-            if self.clock_stops {
-                self.lost_ns.set(self.lost_ns.get() + gap);
-            }
         }
-        Now { boot_ns: now.boot_ns - self.lost_ns.get(), ..now }
-    }
-
-    fn real_deadline_ns(&self, local_ns: u64) -> u64 {
-        local_ns.saturating_add(self.lost_ns.get())
+        now
     }
 
     fn delay_peers(&self) -> bool {
@@ -162,7 +144,16 @@ impl Flaw for ClientsFirst {
     }
 }
 
-/// Slows one node's boot-time clock far beyond the drift that leases tolerate.
+/// Hides the progress of the clients' clocks, so that only the store's own clock ends a lease.
+pub struct IgnoresClientClocks;
+
+impl Flaw for IgnoresClientClocks {
+    fn client_clock_ns(&self, _: u64) -> u64 {
+        0
+    }
+}
+
+/// Slows one node's boot-time clock, and the clients' clocks as it sees them, far beyond the drift that leases tolerate.
 pub struct SlowClock {
     start_ns: u64,
     divisor: u64,
@@ -179,6 +170,10 @@ impl SlowClock {
 impl Flaw for SlowClock {
     fn now(&self, now: Now) -> Now {
         Now { boot_ns: self.start_ns + (now.boot_ns - self.start_ns) / self.divisor, ..now }
+    }
+
+    fn client_clock_ns(&self, reading_ns: u64) -> u64 {
+        reading_ns / self.divisor
     }
 
     fn real_deadline_ns(&self, local_ns: u64) -> u64 {

@@ -20,7 +20,7 @@ impl Flaw for ClaimsNewVersion {
 }
 
 #[test]
-#[should_panic(expected = "activates 13, which node")]
+#[should_panic(expected = "activates 14, which node")]
 fn version_that_rises_before_the_last_upgrade_is_caught() {
     let runner = flawed_runner(Box::new(|ctx| Rc::new(ClaimsNewVersion(ctx.config.profile.clone()))));
     let harness = Setup { runner, ..Setup::old_release() }.start();

@@ -18,7 +18,7 @@ use ringkv_core::share::{FairQueue, Shares};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId};
-use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::msg::client::{ReadBasis, StatusHeader};
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::msg::watch::{PollReply, PollRequest};
 use ringkv_wire::status::Status;
@@ -112,6 +112,11 @@ impl QueryHandler<'_> {
         let generation = state.generation;
         let epoch = read.epoch;
         let poll = Poll { reply_to, shard, generation, keyspace, epoch, request, deadline_ns, bytes };
+        // A leader that may have been paused knows neither the end of the log, nor that a cursor is invalid.
+        if read.basis == ReadBasis::None && self.check_poll(&poll).is_err() {
+            self.shards[slot].replica.reads.new[1].push(read);
+            return self.shards.mark_dirty(slot);
+        }
         poll.make_ready(&mut self.queries.watches.ready);
         self.queries.watches.held_bytes.add(reply_to.tenant, bytes);
         // Polls have their own limit, so that they cannot make the connection's other requests fail as busy.
