@@ -153,7 +153,7 @@ impl Flaw for IgnoresClientClocks {
     }
 }
 
-/// Slows one node's boot-time clock, and the clients' clocks as it sees them, far beyond the drift that leases tolerate.
+/// Slows one node's boot-time clock, and its view of the clients' clocks, far beyond the drift that leases tolerate.
 pub struct SlowClock {
     start_ns: u64,
     divisor: u64,
