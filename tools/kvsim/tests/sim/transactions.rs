@@ -1,5 +1,6 @@
 //! Scripted tests of transactions across shards, and the cluster that they share.
 
+mod absence;
 mod contended;
 mod costs;
 mod faults;
