@@ -15,6 +15,9 @@ use std::collections::BTreeMap;
 const NS_PER_MS: u64 = 1_000_000;
 /// The lead over the wall clocks beyond which log time no longer waits for them.
 pub const LOG_TIME_AHEAD_MS: u64 = 10_000;
+/// The longest gap that the leader's boot clock bridges between two replies of its peers, ms. A faulty machine may let
+/// both of its clocks jump, and must not take log time along.
+const BRIDGED_MS_MAX: u64 = crate::clock::STEP_MS_MAX;
 
 /// The leader's state for computing log time.
 #[derive(Debug, Default)]
@@ -47,7 +50,8 @@ impl LogTime {
     /// The time in transit would make log time lag on a slow network. Within the round trip, the sample is therefore
     /// moved as close as possible to the leader's own clock.
     pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) {
-        let wall_ms = now.wall_ms.clamp(wall_ms, wall_ms.saturating_add(round_trip_ns / NS_PER_MS));
+        let wall_ms =
+            now.wall_ms.clamp(wall_ms, wall_ms.saturating_add((round_trip_ns / NS_PER_MS).min(BRIDGED_MS_MAX)));
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
     }
@@ -76,7 +80,9 @@ impl LogTime {
         let (at_ns, _) = self.cached.get();
         if at_ns == 0 || !(at_ns..at_ns.saturating_add(CACHE_TTL_NS)).contains(&now.boot_ns) {
             let slow_ms = now.boot_ns.saturating_sub(self.base_boot_ns) / self.boot_ns_per_ms();
-            let slow = self.base_ms.saturating_add(slow_ms);
+            // A sole voter stamps nothing while it is idle, and has no other clock to trust.
+            let has_peers = !quorum::has_majority(config, |member| member == me);
+            let slow = self.base_ms.saturating_add(if has_peers { slow_ms.min(BRIDGED_MS_MAX) } else { slow_ms });
             let at = self.median(me, config, now).map_or(slow, |median| median.max(slow));
             self.cached.set((now.boot_ns, at));
         }
@@ -113,7 +119,8 @@ impl LogTime {
                 return Some(now.wall_ms);
             }
             let sample = self.peer_clocks.get(&member)?;
-            Some(sample.wall_ms.saturating_add(now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS))
+            let age_ms = now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS;
+            Some(sample.wall_ms.saturating_add(age_ms.min(BRIDGED_MS_MAX)))
         };
         let has_quorum = quorum::has_majority(config, |member| clock(member).is_some());
         has_quorum.then(|| quorum::quorum_value(config, |member| clock(member).unwrap_or(0)))

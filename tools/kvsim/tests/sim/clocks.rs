@@ -121,7 +121,8 @@ fn start_of_all_nodes_with_wrong_clocks_expires_nothing() {
 
 #[test]
 fn downtime_counts_once_the_boot_clock_a_time_service_a_peer_or_the_operator_confirms_it() {
-    let confirmations: [(usize, fn(&Harness)); 3] = [
+    type Confirmation = fn(&Harness);
+    let confirmations: [(usize, Confirmation); 3] = [
         (1, |harness| set_synchronized(harness, true)),
         (3, |harness| harness.cluster.nodes[1].clock.is_synchronized.set(true)),
         (1, |harness| {
@@ -143,6 +144,23 @@ fn downtime_counts_once_the_boot_clock_a_time_service_a_peer_or_the_operator_con
         confirm(&harness);
         harness.sleep(3_000);
         assert!(!exists(&harness, "month") && problems(&harness).is_empty(), "{}", problems(&harness));
+        harness.cluster.clear();
+    }
+}
+
+#[test]
+fn jump_of_both_clocks_of_one_node_expires_nothing() {
+    for n in 0..3 {
+        let harness = start(3);
+        put(&harness, "minute", 60_000);
+        // The checker would report a lead of 2 s.
+        harness.cluster.checker.mark_clocks_wrong();
+        let clock = &harness.cluster.nodes[n].clock;
+        clock.jump_monotonic(harness.cluster.exec.now_ns(), 3_600_000 * MS);
+        clock.set_wall_offset(3_600_000);
+        put(&harness, "other", 60_000);
+        harness.sleep(3_000);
+        assert!(exists(&harness, "minute"), "node {n}");
         harness.cluster.clear();
     }
 }
