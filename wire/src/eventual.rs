@@ -90,6 +90,19 @@ impl EventualPool {
         self.majority().max((shard.counted_owners().count() / 2 + 1) as u8)
     }
 
+    /// Returns how many members of a set of `size` owners a quorum of `wanted` may leave out, or else a majority. The
+    /// pool has this count of `replicas` (PROTOCOL.md §11.4).
+    pub fn slack(self, shard: &ShardInfo, replicas: u8, wanted: Option<u8>, size: u8) -> u8 {
+        let owners = shard.counted_owners().count() as u8;
+        match wanted {
+            // A majority must meet the majorities of the set, and each quorum that exceeds the replica count with it.
+            None => (size / 2).min(size.max(owners).max(replicas).saturating_sub(self.majority_of(shard))),
+            // R + W > N must hold for a set of more than N too. The larger of the two quorums makes up for the surplus.
+            Some(quorum) if quorum >= replicas.div_ceil(2) => size.min(replicas).saturating_sub(quorum),
+            Some(quorum) => size.saturating_sub(quorum),
+        }
+    }
+
     /// Returns the R of a read that names none. A cluster with fewer nodes than the keyspace's R reads from all owners.
     pub fn read_quorum(&self, setting: EventualSetting, shard: &ShardInfo) -> u8 {
         match setting.read_quorum {

@@ -371,7 +371,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
     (
         Cause::NoReadQuorum,
         "no read quorum",
-        "An eventual shard has fewer serving replicas than the default R of a keyspace, so such reads fail.",
+        "An eventual shard has too few serving replicas for the default R of a keyspace, so such reads fail.",
         "Bring back the stores of its replicas. Until then, reads with R = 1 and writes with W = 1 succeed.",
     ),
     (

@@ -1,14 +1,14 @@
 //! The health of eventual shards. They have no leader, so a shard's state follows from the replicas that serve.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ring::topology::{self, ReplicaInfo, ReplicaRole, ShardInfo};
 
-use super::{Cause, Inputs, Problem, ReplicaHealth, Replies, ShardHealth, ShardState};
-use crate::{ClusterMap, ShardId, StoreId};
+use super::{Cause, Inputs, Problem, ReplicaHealth, Replies, ShardHealth, ShardState, answers};
+use crate::{ClusterMap, NodeId, ShardId, StoreId};
 
 /// Replicas that are all up, but have not agreed for this long, have a problem. They normally agree every few seconds.
 const AGREED_MS_MAX: u64 = 60_000;
@@ -32,6 +32,23 @@ fn settings(map: &ClusterMap, pool: u8) -> impl Iterator<Item = EventualSetting>
     map.keyspaces_in(pool).filter_map(|keyspace| keyspace.eventual)
 }
 
+/// Returns the silent former owners of `shard` without which the default reads of a keyspace could miss a write.
+fn awaited_former_owners(inputs: &Inputs<'_>, shard: &ShardInfo, pool: EventualPool) -> BTreeSet<NodeId> {
+    let map = inputs.map;
+    let replicas = map.pool(shard.id.pool()).map_or(0, |pool| pool.replicas);
+    let is_silent = |node: &NodeId| map.node(*node).is_some_and(|node| !answers(node, inputs.replies));
+    let mut awaited = BTreeSet::new();
+    for past in map.past_owners(shard.id).iter().filter(|past| past.gone_revision == 0) {
+        let former = past.members.iter().filter(|&&member| shard.has_removed(member));
+        let silent = Vec::from_iter(former.map(|member| member.store.node).filter(is_silent));
+        let slack = |setting: EventualSetting| pool.slack(shard, replicas, setting.read_quorum, past.size);
+        if settings(map, shard.id.pool()).any(|setting| silent.len() > slack(setting).into()) {
+            awaited.extend(silent);
+        }
+    }
+    awaited
+}
+
 /// Assesses one shard of the eventual `pool`, and adds to `problems`.
 pub(super) fn assess_shard(
     inputs: &Inputs<'_>,
@@ -49,12 +66,24 @@ pub(super) fn assess_shard(
     let wanted = inputs.wanted_replicas(shard.id);
     let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
     let is_counted = |store| shard.uncounted_leaver().is_none_or(|leaver| leaver.store != store);
+    let awaited = awaited_former_owners(inputs, shard, pool);
     let (mut state, cause) = match serving().filter(|replica| is_counted(replica.store)).count() {
         0 if replicas.iter().any(|it| it.problem == Some(Cause::Damaged)) => {
             (ShardState::Unavailable, Some(Cause::NoIntactReplica))
         }
         0 => (ShardState::Unavailable, Some(Cause::NoServingReplica)),
         count if count < read_quorum.unwrap_or(1).into() => (ShardState::Unavailable, Some(Cause::NoReadQuorum)),
+        _ if !awaited.is_empty() => {
+            let remedies = &mut problems.entry(Cause::NoReadQuorum).or_default().remedies;
+            for NodeId(id) in awaited {
+                let remedy = format!(
+                    "The reads need the former owner n{id}. Start it or, if its data is gone, run `kvctl node remove \
+                     --force {id}`."
+                );
+                remedies.extend(Some(remedy).filter(|remedy| !remedies.contains(remedy)));
+            }
+            (ShardState::Unavailable, Some(Cause::NoReadQuorum))
+        }
         _ if serving().all(|replica| replica.problem.is_some()) => (ShardState::RefusingWrites, None),
         _ if intact < wanted.into() => (ShardState::UnderReplicated, is_sound.then_some(Cause::TooFewReplicas)),
         _ => (ShardState::Available, None),

@@ -89,8 +89,8 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
     let id = node.id;
     let replicas = map.replica_count(node.id);
     let text = match (node.state, replicas) {
-        (NodeState::Draining, 0) => format!("is drained. Remove it with `kvctl node remove {id}`."),
-        (NodeState::Draining, _) => {
+        (NodeState::Draining, 0) if answers => format!("is drained. Remove it with `kvctl node remove {id}`."),
+        (NodeState::Draining, 1..) => {
             let left = count(replicas, "replica");
             format!("is draining, and has {left} left. `kvctl node drain --cancel {id}` keeps the node.")
         }

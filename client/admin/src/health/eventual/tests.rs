@@ -1,4 +1,5 @@
-use ringkv_wire::ids::{ReplicaId, StoreId};
+use ringkv_wire::eventual::history::{OwnerHistory, PastOwners};
+use ringkv_wire::ids::{MemberId, ReplicaId, StoreId};
 
 use super::ShardState::{Available, RefusingWrites, Unavailable, UnderReplicated};
 use super::*;
@@ -20,6 +21,22 @@ fn a_shard_is_available_while_it_has_the_default_read_quorum() {
     scene.expect(RefusingWrites, Failing, &[Cause::NoAnswer, Cause::DiskFull]);
     scene.kill(scene.id(0));
     scene.expect(Unavailable, Failing, &[Cause::NoAnswer, Cause::NoServingReplica]);
+}
+
+#[test]
+fn a_shard_is_unavailable_while_its_default_reads_need_a_silent_former_owner() {
+    let mut scene = Scene::eventual(4);
+    let shard = scene.map.shards[0].clone();
+    let former = scene.replies.keys().copied().find(|store| scene.map.shards_on(*store).next().is_none()).unwrap();
+    let members = vec![MemberId { store: former, replica: ReplicaId(0) }, shard.replicas[0].member()];
+    let past = vec![PastOwners { revision: 0, size: 3, members, gone_revision: 0 }];
+    scene.map.owner_histories.insert(shard.id, OwnerHistory { stale_revision: 0, past });
+    scene.kill(former);
+    scene.expect(Available, Healthy, &[]);
+    scene.map.keyspaces[0].eventual.as_mut().unwrap().read_quorum = Some(3);
+    let health = scene.expect(Unavailable, Failing, &[Cause::NoReadQuorum]);
+    let remedy = health.problems[&Cause::NoReadQuorum].remedy(Cause::NoReadQuorum);
+    assert!(remedy.contains(&format!("node remove --force {}", former.node.0)), "{remedy}");
 }
 
 #[test]

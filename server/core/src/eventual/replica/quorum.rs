@@ -124,16 +124,10 @@ impl<T> Replica<T> {
     pub(super) fn overlapping_size(&self, map: &ClusterMap, wanted: Option<u8>) -> Option<u8> {
         let shard = map.shard(self.shard)?;
         let pool = map.pool(self.shard.pool())?;
-        let majority = pool.eventual?.majority_of(shard);
+        let eventual = pool.eventual?;
+        let majority = eventual.majority_of(shard);
         let owners = shard.counted_owners().count() as u8;
-        // Returns how many members of a set of this size the quorum may leave out.
-        let slack_of = |size: u8| match wanted {
-            // A majority must meet the majorities of the set, and each quorum that exceeds the replica count with it.
-            None => (size / 2).min(size.max(owners).max(pool.replicas).saturating_sub(majority)),
-            // R + W > N must hold for a set of more than N too. The larger of the two quorums makes up for the surplus.
-            Some(quorum) if quorum >= pool.replicas.div_ceil(2) => size.min(pool.replicas).saturating_sub(quorum),
-            Some(quorum) => size.saturating_sub(quorum),
-        };
+        let slack_of = |size: u8| eventual.slack(shard, pool.replicas, wanted, size);
         let mut size = wanted.unwrap_or(majority).max(owners - slack_of(owners));
         for past in map.past_owners(self.shard) {
             let slack = usize::from(slack_of(past.size));
