@@ -190,11 +190,11 @@ impl Drop for Replacement {
 
 /// Opens the device or the pipe that was `found` at `path`.
 fn open_special(path: &Path, found: &fs::Metadata) -> io::Result<File> {
+    owner::refuse_planted(path, found.uid(), &rustix::fs::stat(directory_of(path))?)?;
     // Only root can have made a file of root, so that one needs no protection.
     let is_foreign = found.uid() != 0;
     let _owner = is_foreign.then(|| act_as_owner(directory_of(path))).transpose()?;
-    // With `create`, the kernel can refuse a pipe that another user has planted in a shared directory.
-    let file = File::options().append(true).create(is_foreign).mode(FILE_MODE).open(path)?;
+    let file = File::options().append(true).open(path)?;
     let opened = file.metadata()?;
     let is_same = (opened.dev(), opened.ino()) == (found.dev(), found.ino());
     is_same.then_some(file).ok_or_else(owner::just_replaced)

@@ -33,7 +33,8 @@ pub struct ActingAsOwner {
 /// Nothing changes unless the caller is root and `path` belongs to another user.
 ///
 /// # Errors
-/// Fails if root would follow a symbolic link of one user to a place of another, or cannot change its user.
+/// Fails if root would follow a symbolic link of one user to a place of another, would enter a user's directory in a
+/// shared one such as `/tmp`, or cannot change its user.
 pub fn act_as_owner(path: &Path) -> io::Result<ActingAsOwner> {
     let mut acting = ActingAsOwner { before: None, _thread: PhantomData };
     if !geteuid().is_root() {
@@ -100,6 +101,9 @@ fn inspect(path: &Path) -> io::Result<Stat> {
         walked.push(name);
         let Ok(mut entry) = open_entry(&place, name.as_ref(), OFlags::NOFOLLOW) else { break };
         let status = fstat(&entry)?;
+        if FileType::from_raw_mode(status.st_mode) == FileType::Directory {
+            refuse_planted(&walked, status.st_uid, &fstat(&place)?)?;
+        }
         if FileType::from_raw_mode(status.st_mode) == FileType::Symlink {
             links.push((walked.clone(), status.st_uid));
             let Ok(target) = open_entry(&place, name.as_ref(), OFlags::empty()) else { break };
@@ -117,6 +121,21 @@ fn inspect(path: &Path) -> io::Result<Stat> {
             status.st_uid
         ))),
     }
+}
+
+/// Refuses the entry `path` of `owner` if that is another user, and `parent` is a shared directory such as `/tmp`.
+///
+/// Anybody can take a name there in advance, in order to receive what is written to it.
+pub(crate) fn refuse_planted(path: &Path, owner: u32, parent: &Stat) -> io::Result<()> {
+    let is_shared = Mode::from_raw_mode(parent.st_mode).contains(Mode::SVTX | Mode::WOTH);
+    if !is_shared || [0, geteuid().as_raw(), parent.st_uid].contains(&owner) {
+        return Ok(());
+    }
+    Err(denied(format!(
+        "{} belongs to user {owner}, but lies in a shared directory, where anybody could have planted it; choose \
+         another path, or run the command as that user",
+        path.display()
+    )))
 }
 
 fn open_entry(dir: impl rustix::fd::AsFd, name: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {

@@ -278,8 +278,9 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     for name in &low_versions {
         errln!(
             "kvctl: the versions and fencing tokens of keyspace {name} may be below its earlier ones, because the logs \
-             of its pool are too far behind. If a resource checks them, stop the old lock holders, and then reset the \
-             highest token that it has seen"
+             of its pool are too far behind. If it can have a new pool, drop all keyspaces of this one, and restore \
+             again. Otherwise stop the old lock holders, and then reset the highest token of each resource that \
+             checks them"
         );
     }
     Ok(ExitCode::from(match (omitted.max(lost), missing.count) {

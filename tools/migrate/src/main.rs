@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{BufWriter, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -61,7 +61,8 @@ fn run(Args { out, dirs }: &Args) -> anyhow::Result<()> {
     let folder = folder.with_context(|| format!("cannot create a folder in {}", parent.display()))?;
     let mut outputs = BTreeMap::new();
     for keyspace in nodes.iter().flat_map(Node::keyspaces) {
-        let file = BufWriter::new(File::create(folder.path().join(file_name(keyspace)))?);
+        let path = folder.path().join(file_name(keyspace));
+        let file = BufWriter::new(File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?);
         outputs.insert(keyspace, Output { file, keys: 0 });
     }
     for (shard, replica) in replicas {

@@ -74,6 +74,10 @@ impl Location for Directory {
         Box::pin(self.run("delete", name, move |path| {
             let Some(folder) = path.parent() else { return Ok(()) };
             let _owner = ringkv_files::act_as_owner(folder)?;
+            // The target of a link is outside the location, and may hold other files.
+            if is_in_layer && folder.is_symlink() {
+                return if_found(fs::remove_file(folder)).map(drop);
+            }
             if_found(fs::remove_file(path))?;
             // A crash must not bring back a manifest whose layers a prune has deleted since.
             if_found(sync_folder(folder))?;
@@ -135,6 +139,12 @@ mod tests {
         assert_eq!(repository.delete_folder("data/a").await.unwrap(), bytes);
         assert!(repository.list("data").await.unwrap().is_empty());
         assert_eq!(repository.get("data/a/0").await.unwrap(), None);
+
+        let outside = tempfile::tempdir().unwrap();
+        File::create(outside.path().join("notes")).unwrap();
+        std::os::unix::fs::symlink(outside.path(), dir.path().join("data/link")).unwrap();
+        repository.delete_folder("data/link").await.unwrap();
+        assert!(outside.path().join("notes").exists() && repository.list("data").await.unwrap().is_empty());
 
         File::create(dir.path().join("large")).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
         for (name, problem) in [("large", "too large"), ("data/../../a", "outside"), ("/a", "outside")] {

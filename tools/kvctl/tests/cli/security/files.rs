@@ -169,3 +169,24 @@ fn root_runs_and_recovers_a_node_as_the_owner_of_its_files() {
     cluster.fails(&fork, 2, &["Permission denied"]);
     assert_eq!(fs::read_to_string(&passwd).unwrap(), "intact");
 }
+
+#[test]
+fn names_that_another_user_has_taken_in_a_shared_folder_get_no_data() {
+    let cluster = Cluster::founded(1, "--shards 1");
+    let shared = new_dir(&cluster, "shared");
+    fs::set_permissions(&shared, Permissions::from_mode(0o1777)).unwrap();
+    let [folder, pipe] = ["folder", "pipe"].map(|name| shared.join(name));
+    fs::create_dir(&folder).unwrap();
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    if !give_to_service(&folder) {
+        return;
+    }
+    lchown(&pipe, Some(SERVICE), Some(SERVICE)).unwrap();
+    // Without a reader, a command that opens the pipe would hang instead of failing the test.
+    let _reader = fs::File::options().read(true).write(true).open(&pipe).unwrap();
+    for (command, path) in [("export", pipe), ("export", folder.join("keys")), ("backup create", folder.clone())] {
+        let output = cluster.run(&format!("{command} {}", path.display()));
+        assert!(output.code != 0 && output.stderr.contains("shared directory"), "{command}: {output:?}");
+    }
+    assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
+}
