@@ -16,6 +16,8 @@ use std::sync::{Arc, Mutex};
 
 /// The number of names in [`Metrics::refusals`] beyond which further ones that Redis 7.0 lacks count as `other`.
 const REFUSED_NAMES_MAX: u64 = 100;
+/// The prefixes of the commands of common Redis modules.
+const MODULES: [&str; 8] = ["BF", "CF", "CMS", "FT", "JSON", "TDIGEST", "TOPK", "TS"];
 /// Maximum length of the part of an error that is logged.
 const REASON_BYTES_MAX: usize = 400;
 
@@ -138,14 +140,18 @@ fn reason_of(text: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(start.split(|byte| b";\r".contains(byte)).next().unwrap_or_default())
 }
 
-/// Returns the name of the command that the encoded `reply` refuses. Text that does not look like a name could be a
-/// password that was typed by mistake, and becomes `other`.
+/// Returns the name of the command that the encoded `reply` refuses. Any other word could be a password that was
+/// typed by mistake, or a line of a value, and becomes `other`.
 fn refused_name(reply: &[u8]) -> Option<String> {
+    let is_of_module = |name: &str| {
+        name.split_once('.').is_some_and(|(prefix, _)| MODULES.iter().any(|it| it.eq_ignore_ascii_case(prefix)))
+    };
     let text = reply.strip_prefix(b"-")?;
     let text = String::from_utf8_lossy(&text[..text.len().min(120)]);
     let name = match text.split([' ', '\'', '\r']).filter(|word| !word.is_empty()).collect::<Vec<_>>()[..] {
         [UNSUPPORTED, name, ..] if name.starts_with(|first: char| first.is_ascii_uppercase()) => name.to_owned(),
-        ["ERR", "unknown", "command", name, ..] => name.to_ascii_uppercase(),
+        ["ERR", "unknown", "command", name, ..] if is_of_module(name) => name.to_ascii_uppercase(),
+        ["ERR", "unknown", "command", ..] => "other".into(),
         ["ERR", "unknown", "subcommand", name, "of", command, ..] => format!("{command}|{name}").to_ascii_uppercase(),
         _ => return None,
     };

@@ -29,6 +29,8 @@ impl Writes {
     fn of(name: &str) -> Writes {
         match name {
             _ if name.ends_with("_RO") || READ_ONLY.split_whitespace().any(|read| read == name) => Writes::None,
+            // These neither create a key nor remove data. A key that a stand-in has is in its journal already.
+            "GETEX" | "PERSIST" | "HPERSIST" => Writes::None,
             _ if name.ends_with("STORE") => Writes::One(0),
             "BITOP" | "PFMERGE" => Writes::One(0),
             "COPY" => Writes::One(1),

@@ -110,7 +110,7 @@ fn refusals_have_their_own_code_and_are_logged_and_counted_by_name() {
         format!("X{}\r\n", String::from_iter(number.to_string().bytes().map(|digit| char::from(digit + 17))))
     });
     proxy.connect().request_and_quit(&(invented.collect::<String>() + "hunter2\r\nLPUSH a 1"));
-    assert!(proxy.metric("kvproxy_refused_commands_total{command=\"other\"}") > 400.0);
+    assert!(proxy.metric("kvproxy_refused_commands_total{command=\"other\"}") >= 501.0);
     assert_eq!(proxy.metric("kvproxy_refused_commands_total{command=\"LPUSH\"}"), 1.0);
     // The log's rate limit allows 5 warnings at once, and shows the last of the others at the exit.
     proxy.connect().request_and_quit("SADD a 1\r\nZADD a 1 1\r\nSPOP a");

@@ -97,6 +97,8 @@ fn server_returns_with_the_writes_that_it_missed_and_keeps_its_other_keys() {
     ring.expect(&other, "SET #lock mine NX EX 1000", Some("OK"));
     ring.each::<()>(&proxy, "HSET #hash field value");
     ring.expect(&proxy, "GET #read", None);
+    ring.expect(&proxy, "GETEX #read EX 1000", None);
+    ring.each::<()>(&proxy, "PERSIST #read");
     ring.each::<()>(&proxy, "COPY #read #copy");
     proxy.connect().assert_error(&format!("GET {}read too many", ring.tags[0]), "-ERR wrong number of arguments");
     let replies = proxy.connect().request_and_quit(&format!("HELLO 3\r\nHGETALL {}hash", ring.tags[0]));
