@@ -61,8 +61,6 @@ pub enum Kind {
     Query = 13,
     /// The result of a query.
     QueryReply = 14,
-    /// An empty message whose ID is a reading of the client's boot clock, in ns. It gets no reply.
-    Clock = 15,
     /// Raft messages between stores.
     Peer = 16,
     /// Snapshot messages between stores.
@@ -81,6 +79,8 @@ pub enum Kind {
     Greeting = 23,
     /// Messages of two-phase commit between shard leaders.
     Transaction = 24,
+    /// An empty message whose ID is a reading of the client's boot clock, in ns. It gets no reply.
+    Clock = 25,
 }
 
 impl Kind {

@@ -234,7 +234,7 @@ fn peers_and_clusters_from_before_release_0_3_are_refused() {
         let refusal = WireError::UnsupportedVersion { got: version };
         assert!(refusal.to_string().contains("needs a full stop"), "{refusal}");
         let hello = Hello { versions: (8, version), ..samples::access::client_hello() };
-        assert_eq!(Hello::decode(&hello.encode()), Err(refusal.clone()));
+        assert_eq!(Hello::decode(&hello.encode()), Err(refusal));
         let mut reply = Vec::new();
         encode_map_reply(&StatusHeader::new(Status::Ok), Some(&ClusterMap { version, ..samples::map() }), &mut reply);
         assert_eq!(decode_map_reply(reply.into()), Err(refusal));
