@@ -96,7 +96,7 @@ where
 {
     let encoded = Typed::<T>::encode(&value);
     match &encoded {
-        Ok(bytes) => assert_eq!(format!("{:?}", Typed::<T>::decode(bytes).unwrap()), format!("{value:?}")),
+        Ok(bytes) => assert_eq!(format!("{:?}", Typed::<T>::decode(bytes).expect("it decodes")), format!("{value:?}")),
         Err(error) => assert_eq!(error.kind(), ErrorKind::InvalidInput),
     }
     encoded.is_ok()
