@@ -186,7 +186,7 @@ pub fn back_up_and_restore(size: Size, location: &Location) {
     drop(old);
 
     let new = Cluster::founded(5, "");
-    assert_eq!(location.json(&new, "restore")["id"], backup["id"]);
+    assert_eq!(location.exits(&new, "restore", 8)["id"], backup["id"]);
     let latest = expiry.saturating_duration_since(Instant::now());
     let Ttl::Remaining(left) = new.client().keyspace("sessions").wait().unwrap().ttl("ada").wait().unwrap() else {
         panic!("no TTL")

@@ -43,8 +43,8 @@ fn idle_stores_return_the_space_of_deleted_values_and_become_quiet() {
         let writes = || [0, 1, 2].map(|n| harness.disk(n).writes());
         let before = writes();
         harness.sleep(180_000);
-        // A store probes its disk every 5 s, with one write and one sync.
-        assert!((0..3).all(|n| writes()[n] - before[n] <= 2 * 36), "{before:?} grew to {:?}", writes());
+        // A store probes its disk every 5 s and saves its time every minute, each with one write and one sync.
+        assert!((0..3).all(|n| writes()[n] - before[n] <= 2 * (36 + 3)), "{before:?} grew to {:?}", writes());
         // The WAL must grow again, and must recover from the segment that it left early.
         (0..30).for_each(|n| assert!(harness.put(&format!("large{n}"), 100_000)));
         (0..3).for_each(|n| harness.restart(n, true));
