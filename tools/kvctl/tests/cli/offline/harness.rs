@@ -28,12 +28,15 @@ pub const SHARDS: [ShardId; 2] = [ShardId::new(1, 0), ShardId::new(1, 7)];
 /// A data directory with one store.
 pub struct Fixture {
     dir: tempfile::TempDir,
+    /// Root enters no directory of another user that lies directly in a shared one.
+    _parent: tempfile::TempDir,
 }
 
 impl Fixture {
     /// Creates a data directory with an identity file and an empty store directory.
     pub fn empty() -> Fixture {
-        let dir = tempfile::tempdir().unwrap();
+        let parent = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir_in(&parent).unwrap();
         let identity = format!(
             "version = 5\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
              seeded = false\ninitialized = true\nboots = 1\n",
@@ -42,7 +45,7 @@ impl Fixture {
         fs::write(dir.path().join("identity"), identity).unwrap();
         fs::write(dir.path().join("LOCK"), "pid 1\n").unwrap();
         fs::create_dir(dir.path().join("store-0000")).unwrap();
-        Fixture { dir }
+        Fixture { dir, _parent: parent }
     }
 
     /// Creates a WAL with `entries` entries in each of two shards, one batch per index. A final batch adds a vote and
