@@ -18,6 +18,8 @@ pub const LOG_TIME_AHEAD_MS: u64 = 10_000;
 /// The longest gap that the leader's boot clock bridges between two replies of its peers, ms. A faulty machine may let
 /// both of its clocks jump, and must not take log time along.
 const BRIDGED_MS_MAX: u64 = crate::clock::STEP_MS_MAX;
+/// The most that the leader's wall clock may gain on its boot clock before that counts as a pause of its machine, ms.
+const MISSED_MS_MAX: u64 = 150;
 
 /// The leader's state for computing log time.
 #[derive(Debug, Default)]
@@ -30,6 +32,10 @@ pub(super) struct LogTime {
     is_ahead: bool,
     /// Each peer's wall clock from its latest sample in this term, with the local boot time of arrival.
     peer_clocks: BTreeMap<MemberId, Now>,
+    /// The leader's own clocks at the latest sample.
+    sampled: Option<Now>,
+    /// The boot time at which the leader last noticed a pause. Replies to earlier rounds may be from before it.
+    resumed_ns: Option<u64>,
     /// (boot time in ns, log time) of the last computation, valid for [`CACHE_TTL_NS`]. A boot time of 0 means empty.
     cached: Cell<(u64, u64)>,
 }
@@ -50,10 +56,27 @@ impl LogTime {
     /// The time in transit would make log time lag on a slow network. Within the round trip, the sample is therefore
     /// moved as close as possible to the leader's own clock.
     pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) {
+        if self.has_missed_time(now) {
+            self.peer_clocks.clear();
+            self.resumed_ns = Some(now.boot_ns);
+        }
+        self.sampled = Some(now);
+        if self.resumed_ns >= Some(now.boot_ns.saturating_sub(round_trip_ns)) {
+            return;
+        }
         let wall_ms =
             now.wall_ms.clamp(wall_ms, wall_ms.saturating_add((round_trip_ns / NS_PER_MS).min(BRIDGED_MS_MAX)));
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
+    }
+
+    /// Returns whether the boot clock has stood still since the latest sample, so that all samples look too young.
+    fn has_missed_time(&self, now: Now) -> bool {
+        self.sampled.is_some_and(|sampled| {
+            let elapsed_ms = now.boot_ns.saturating_sub(sampled.boot_ns) / NS_PER_MS;
+            // The allowance covers the drift of the boot clock.
+            now.wall_ms.saturating_sub(sampled.wall_ms) > elapsed_ms + elapsed_ms / 8 + MISSED_MS_MAX
+        })
     }
 
     /// Returns whether `peer` has reported its clock in this term.
@@ -114,11 +137,12 @@ impl LogTime {
     /// Returns the lower median of the voters' wall clocks, each extrapolated to `now`, or `None` without a quorum.
     /// An unknown clock counts as the lowest, or a minority could be the larger part of the known ones.
     fn median(&self, me: MemberId, config: &Configuration, now: Now) -> Option<u64> {
+        let has_missed_time = self.has_missed_time(now);
         let clock = |member: MemberId| {
             if member == me {
                 return Some(now.wall_ms);
             }
-            let sample = self.peer_clocks.get(&member)?;
+            let sample = self.peer_clocks.get(&member).filter(|_| !has_missed_time)?;
             let age_ms = now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS;
             Some(sample.wall_ms.saturating_add(age_ms.min(BRIDGED_MS_MAX)))
         };

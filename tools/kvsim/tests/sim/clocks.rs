@@ -1,6 +1,6 @@
 //! Jumps of the system clocks destroy nothing, are reported, and leave no trace.
 
-use crate::harness::{CALL_MS, Harness, MS, Setup};
+use crate::harness::{CALL_MS, Harness, MS, SHARD, Setup};
 use kvsim::world::admin::AdminClient;
 use kvsim::world::clock::true_wall_ms;
 use kvsim::world::cluster::KEYSPACE;
@@ -163,6 +163,19 @@ fn jump_of_both_clocks_of_one_node_expires_nothing() {
         assert!(exists(&harness, "minute"), "node {n}");
         harness.cluster.clear();
     }
+}
+
+#[test]
+fn leader_that_outlasts_a_pause_of_its_machine_starts_no_ttl_in_the_past() {
+    // The other replica cannot take over alone.
+    let harness = start(2);
+    let leader = harness.leader(SHARD);
+    harness.cluster.pause_machine(leader);
+    harness.sleep(1_500);
+    harness.cluster.pause(leader, false);
+    assert_ttl_keeps_its_length(&harness);
+    assert_eq!(harness.leader(SHARD), leader);
+    harness.cluster.clear();
 }
 
 #[test]
