@@ -5,6 +5,9 @@
 //! the leader's boot clock. The clocks of a minority can therefore neither push log time forward nor stop it.
 //!
 //! Log time that is over 10 s ahead of `C` runs at the full rate. It stays ahead, but TTLs keep their lengths.
+//!
+//! The leader ages each peer's sample by its own boot clock, which is wrong across a *gap*: a pause or a jump. After a
+//! gap, it forgets all samples, and takes new ones only from rounds that it has sent since.
 
 use super::quorum;
 use ringkv_wire::ids::{MemberId, Now};
@@ -15,10 +18,10 @@ use std::collections::BTreeMap;
 const NS_PER_MS: u64 = 1_000_000;
 /// The lead over the wall clocks beyond which log time no longer waits for them.
 pub const LOG_TIME_AHEAD_MS: u64 = 10_000;
-/// The longest gap that the leader's boot clock bridges between two replies of its peers, ms. A faulty machine may let
-/// both of its clocks jump, and must not take log time along.
+/// The longest time between two rounds that is no gap, ms. A faulty machine may let both of its clocks jump, and must
+/// not take log time along.
 const BRIDGED_MS_MAX: u64 = crate::clock::STEP_MS_MAX;
-/// The most that the leader's wall clock may gain on its boot clock before that counts as a pause of its machine, ms.
+/// The most that the leader's wall clock may gain on its boot clock without a gap, ms.
 const MISSED_MS_MAX: u64 = 150;
 
 /// The leader's state for computing log time.
@@ -32,10 +35,10 @@ pub(super) struct LogTime {
     is_ahead: bool,
     /// Each peer's wall clock from its latest sample in this term, with the local boot time of arrival.
     peer_clocks: BTreeMap<MemberId, Now>,
-    /// The leader's own clocks at the latest sample.
-    sampled: Option<Now>,
-    /// The boot time at which the leader last noticed a pause. Replies to earlier rounds may be from before it.
-    resumed_ns: Option<u64>,
+    /// The leader's own clocks at the latest round or reply.
+    observed: Option<Now>,
+    /// The first round after the latest gap.
+    first_round: u64,
     /// (boot time in ns, log time) of the last computation, valid for [`CACHE_TTL_NS`]. A boot time of 0 means empty.
     cached: Cell<(u64, u64)>,
 }
@@ -51,32 +54,34 @@ impl LogTime {
         *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, is_ahead, ..LogTime::default() };
     }
 
-    /// Records the wall clock from a reply of this term, which has taken `round_trip_ns`.
+    /// Looks for a gap. The leader calls this before each round and each sample, with the number of its latest round.
+    pub fn observe(&mut self, latest_round: u64, now: Now) {
+        if self.has_gap(now) {
+            self.peer_clocks.clear();
+            self.first_round = latest_round + 1;
+        }
+        self.observed = Some(now);
+    }
+
+    fn has_gap(&self, now: Now) -> bool {
+        self.observed.is_some_and(|observed| {
+            let elapsed_ms = now.boot_ns.saturating_sub(observed.boot_ns) / NS_PER_MS;
+            // The allowance covers the drift of the boot clock.
+            let wall_ms_max = observed.wall_ms.saturating_add(elapsed_ms + elapsed_ms / 8 + MISSED_MS_MAX);
+            elapsed_ms > BRIDGED_MS_MAX || now.wall_ms > wall_ms_max
+        })
+    }
+
+    /// Records the wall clock from a reply to `round` of this term, which has taken `round_trip_ns`.
     ///
     /// The time in transit would make log time lag on a slow network. Within the round trip, the sample is therefore
     /// moved as close as possible to the leader's own clock.
-    pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) {
-        if self.has_missed_time(now) {
-            self.peer_clocks.clear();
-            self.resumed_ns = Some(now.boot_ns);
+    pub fn record_peer_clock(&mut self, from: MemberId, round: u64, wall_ms: u64, round_trip_ns: u64, now: Now) {
+        if round >= self.first_round {
+            let wall_ms = now.wall_ms.clamp(wall_ms, wall_ms.saturating_add(round_trip_ns / NS_PER_MS));
+            self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
+            self.cached.set((0, 0));
         }
-        self.sampled = Some(now);
-        if self.resumed_ns >= Some(now.boot_ns.saturating_sub(round_trip_ns)) {
-            return;
-        }
-        let wall_ms =
-            now.wall_ms.clamp(wall_ms, wall_ms.saturating_add((round_trip_ns / NS_PER_MS).min(BRIDGED_MS_MAX)));
-        self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
-        self.cached.set((0, 0));
-    }
-
-    /// Returns whether the boot clock has stood still since the latest sample, so that all samples look too young.
-    fn has_missed_time(&self, now: Now) -> bool {
-        self.sampled.is_some_and(|sampled| {
-            let elapsed_ms = now.boot_ns.saturating_sub(sampled.boot_ns) / NS_PER_MS;
-            // The allowance covers the drift of the boot clock.
-            now.wall_ms.saturating_sub(sampled.wall_ms) > elapsed_ms + elapsed_ms / 8 + MISSED_MS_MAX
-        })
     }
 
     /// Returns whether `peer` has reported its clock in this term.
@@ -137,14 +142,13 @@ impl LogTime {
     /// Returns the lower median of the voters' wall clocks, each extrapolated to `now`, or `None` without a quorum.
     /// An unknown clock counts as the lowest, or a minority could be the larger part of the known ones.
     fn median(&self, me: MemberId, config: &Configuration, now: Now) -> Option<u64> {
-        let has_missed_time = self.has_missed_time(now);
+        let has_gap = self.has_gap(now);
         let clock = |member: MemberId| {
             if member == me {
                 return Some(now.wall_ms);
             }
-            let sample = self.peer_clocks.get(&member).filter(|_| !has_missed_time)?;
-            let age_ms = now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS;
-            Some(sample.wall_ms.saturating_add(age_ms.min(BRIDGED_MS_MAX)))
+            let sample = self.peer_clocks.get(&member).filter(|_| !has_gap)?;
+            Some(sample.wall_ms.saturating_add(now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS))
         };
         let has_quorum = quorum::has_majority(config, |member| clock(member).is_some());
         has_quorum.then(|| quorum::quorum_value(config, |member| clock(member).unwrap_or(0)))
@@ -171,7 +175,7 @@ mod tests {
         let mut time = LogTime::default();
         time.start_term(1_000, now(0, 900_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(100, 900_100)), 1_050);
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 900_050, 0, now(100, 900_100));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 1, 900_050, 0, now(100, 900_100));
         assert_eq!(
             time.stamp(ME, &three_voters(), now(200, 900_200)),
             900_150,
@@ -184,7 +188,7 @@ mod tests {
         let voters = [1, 2, 3, 4, 5].map(|node| MemberId::initial(StoreId::new(node, 0)));
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        voters[1..3].iter().for_each(|&voter| time.record_peer_clock(voter, 9_000_000, 0, now(0, 5_000)));
+        voters[1..3].iter().for_each(|&voter| time.record_peer_clock(voter, 1, 9_000_000, 0, now(0, 5_000)));
         assert_eq!(time.stamp(ME, &Configuration::from_voters(&voters), now(10, 5_010)), 5_010);
     }
 
@@ -192,11 +196,11 @@ mod tests {
     fn one_fast_clock_does_not_advance_log_time() {
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, 0, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 9_000_000, 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 1, 5_000, 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 1, 9_000_000, 0, now(0, 5_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(10, 5_010)), 5_010);
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), u64::MAX, 0, now(10, 5_010));
-        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 5_010, 0, now(10, 5_010));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 1, u64::MAX, 0, now(10, 5_010));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 1, 5_010, 0, now(10, 5_010));
         assert_eq!(time.stamp(ME, &three_voters(), now(20, 5_020)), 5_020);
     }
 
@@ -204,8 +208,8 @@ mod tests {
     fn one_slow_clock_does_not_stall_log_time() {
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, 0, now(0, 5_000));
-        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 0, 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 1, 5_000, 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 1, 0, 0, now(0, 5_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(400, 5_400)), 5_400);
     }
 
@@ -214,7 +218,7 @@ mod tests {
         let mut time = LogTime::default();
         time.start_term(9_000, now(0, 1_000));
         for other in [2, 3] {
-            time.record_peer_clock(MemberId::initial(StoreId::new(other, 0)), 1_000, 0, now(0, 1_000));
+            time.record_peer_clock(MemberId::initial(StoreId::new(other, 0)), 1, 1_000, 0, now(0, 1_000));
         }
         let mut last = 9_000;
         for ms in 1..=2_000 {
@@ -257,7 +261,7 @@ mod tests {
     fn late_reply_is_corrected_as_far_as_the_leader_agrees() {
         for (leader_ms, expected_ms) in [(5_400, 5_400), (99_000, 5_800)] {
             let mut time = LogTime::default();
-            time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, 800 * NS_PER_MS, now(1, leader_ms));
+            time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 1, 5_000, 800 * NS_PER_MS, now(1, leader_ms));
             assert_eq!(time.stamp(ME, &three_voters(), now(1, leader_ms)), expected_ms);
         }
     }

@@ -49,6 +49,7 @@ impl Raft {
         // event-loop iteration and share frames.
         let interval_ns = self.next_heartbeat_interval_ns();
         self.leader_state.heartbeat_due_ns = (self.now.boot_ns / interval_ns + 1) * interval_ns;
+        self.log_time.observe(self.leader_state.round, self.now);
         self.leader_state.round += 1;
         let round = self.leader_state.round;
         if self.leader_state.sent_rounds.len() >= ROUNDS_MAX {
@@ -155,7 +156,8 @@ impl Raft {
             // A round is known until a quorum has answered it, and only the clocks of that quorum matter.
             let sent = self.leader_state.sent_rounds.iter().find(|&&(known, _)| known >= round);
             let round_trip_ns = sent.map_or(0, |&(_, sent_ns)| self.now.boot_ns.saturating_sub(sent_ns));
-            self.log_time.record_peer_clock(from, wall_ms, round_trip_ns, self.now);
+            self.log_time.observe(self.leader_state.round, self.now);
+            self.log_time.record_peer_clock(from, round, wall_ms, round_trip_ns, self.now);
         }
     }
 

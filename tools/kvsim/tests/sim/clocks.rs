@@ -166,16 +166,24 @@ fn jump_of_both_clocks_of_one_node_expires_nothing() {
 }
 
 #[test]
-fn leader_that_outlasts_a_pause_of_its_machine_starts_no_ttl_in_the_past() {
-    // The other replica cannot take over alone.
-    let harness = start(2);
-    let leader = harness.leader(SHARD);
-    harness.cluster.pause_machine(leader);
-    harness.sleep(1_500);
-    harness.cluster.pause(leader, false);
-    assert_ttl_keeps_its_length(&harness);
-    assert_eq!(harness.leader(SHARD), leader);
-    harness.cluster.clear();
+fn leader_that_outlasts_a_pause_starts_no_ttl_in_the_past_and_serves_no_expired_key() {
+    let checks: [fn(&Harness); 2] = [assert_ttl_keeps_its_length, |harness| assert!(!exists(harness, "expiring"))];
+    for (is_machine, pause_ms) in [(true, 1_500), (true, 3_500), (false, 1_500), (false, 3_500)] {
+        for check in checks {
+            // The other replica cannot take over alone.
+            let harness = start(2);
+            let leader = harness.leader(SHARD);
+            put(&harness, "expiring", pause_ms - 500);
+            if is_machine {
+                harness.cluster.pause_machine(leader);
+            }
+            harness.cluster.pause(leader, true);
+            harness.sleep(pause_ms);
+            harness.cluster.pause(leader, false);
+            check(&harness);
+            harness.cluster.clear();
+        }
+    }
 }
 
 #[test]
