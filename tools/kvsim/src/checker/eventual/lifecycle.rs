@@ -79,11 +79,13 @@ impl Eventual {
         let Some(author) = self.actors.get_mut(&actor) else { return };
         while let Some(last) = author.writes.last_entry().filter(|last| index_of(*last.key()) > index) {
             let (key, n) = last.get();
-            let write = &mut self.keys.get_mut(key).expect("the key has a history").writes[*n];
-            if write.is_sent {
+            let history = self.keys.get_mut(key).expect("the key has a history");
+            if history.writes[*n].is_sent {
                 return;
             }
-            write.is_void = true;
+            history.writes[*n].is_void = true;
+            // A sole owner may have purged a delete of its own in a later entry, which the crash has taken too.
+            history.purged = history.purged.clone().without(&WriteSet::from_iter([*n]));
             self.counted.push("eventual_writes_taken_back");
             last.remove();
         }
