@@ -21,6 +21,14 @@ const CALLS_TIMEOUT_NS: u64 = 60_000 * MS;
 const POLL_NS: u64 = 250 * MS;
 
 impl Simulation {
+    /// Starts to remove the wiped nodes for which quorums wait, as `kvctl status` advises.
+    pub(super) fn follow_advice_on_wiped_owners(&self) {
+        let cluster = &self.cluster;
+        let host = cluster.tool_host(cluster.net.add_machine(), self.harness_group);
+        let admin = AdminClient::new(host, cluster.seeds());
+        cluster.exec.spawn(self.harness_group, remove_wiped_owners(cluster.clone(), admin));
+    }
+
     /// Checks that the owners converge without any read, that no write is lost, and that all owners then serve.
     pub(super) fn check_eventual(&self) -> bool {
         let cluster = self.cluster.clone();
@@ -33,8 +41,7 @@ impl Simulation {
             Some(resolve) => Some(format!("the keyspace {resolve} cannot be created")),
             None => find_divergence(&cluster).or_else(|| find_past_owners(&cluster)),
         };
-        let host = cluster.tool_host(cluster.net.add_machine(), self.harness_group);
-        exec.spawn(self.harness_group, remove_wiped_owners(cluster.clone(), AdminClient::new(host, cluster.seeds())));
+        self.follow_advice_on_wiped_owners();
         if !self.expect_by(exec.now_ns() + CONVERGE_TIMEOUT_NS, POLL_NS, find_problem) {
             return false;
         }
@@ -56,7 +63,7 @@ impl Simulation {
     }
 }
 
-/// Removes the wiped nodes for which quorums wait, as `kvctl status` advises. Only the operator knows of the wipe.
+/// Only the operator knows that a silent node is wiped.
 async fn remove_wiped_owners(cluster: Rc<Cluster>, admin: AdminClient) {
     let find_wiped = || {
         let map = cluster.map();

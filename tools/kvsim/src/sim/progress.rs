@@ -115,6 +115,7 @@ impl Simulation {
 
     /// Checks that the status becomes healthy once all faults have ended and the cluster has settled.
     pub(super) fn check_status(&self, deadline_ns: u64) -> bool {
+        self.follow_advice_on_wiped_owners();
         let cluster = self.cluster.clone();
         let problem = Rc::new(RefCell::new(Some("no survey ends".to_owned())));
         let latest = problem.clone();
