@@ -174,6 +174,15 @@ pub struct SecondReport {
     pub max_us: f64,
     /// Number of failed keys.
     pub errors: u64,
+    /// The writes among them whose outcome is unknown.
+    #[serde(default)]
+    pub unknown: u64,
+    /// The goodput: the calls per second that succeeded.
+    #[serde(default)]
+    pub successes_per_s: f64,
+    /// The 99th percentile latency of those calls, in microseconds.
+    #[serde(default)]
+    pub success_p99_us: f64,
 }
 
 impl SecondReport {
@@ -187,6 +196,9 @@ impl SecondReport {
             read_p99_us: counters.latencies.without(&counters.write_latencies).quantile_us(0.99),
             max_us: counters.latencies.quantile_us(1.0),
             errors: counters.errors.total(),
+            unknown: counters.errors.unknown,
+            successes_per_s: counters.calls.saturating_sub(counters.failed_latencies.count()) as f64 / width,
+            success_p99_us: counters.latencies.without(&counters.failed_latencies).quantile_us(0.99),
         }
     }
 }

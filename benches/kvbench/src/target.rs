@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::future::Future;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,9 +14,19 @@ use crate::workload::keys::Key;
 
 /// The message of the last call that failed, on any thread.
 static LAST_ERROR: Mutex<String> = Mutex::new(String::new());
+/// The number of calls that have failed.
+static ERRORS: AtomicU64 = AtomicU64::new(0);
+/// This many errors are kept, and then one of each such number.
+const ERRORS_KEPT: u64 = 10_000;
 
 /// Logs the error of a call, and keeps it for [`last_error`].
+///
+/// Of a flood of errors, only some are kept. Formatting all would take the CPU time from the calls that succeed.
 pub fn record_error(error: &impl Display) {
+    let number = ERRORS.fetch_add(1, Ordering::Relaxed);
+    if number > ERRORS_KEPT && !number.is_multiple_of(ERRORS_KEPT) {
+        return;
+    }
     let message = error.to_string();
     tracing::info!("a call failed: {message}");
     *LAST_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = message;

@@ -15,6 +15,8 @@ pub struct Counters {
     pub latencies: Latencies,
     /// Latencies of the calls that write. `latencies` includes them.
     pub write_latencies: Latencies,
+    /// Latencies of the calls that failed for any key. `latencies` includes them.
+    pub failed_latencies: Latencies,
     /// Latencies of the calls that overlapped a host stall.
     stalled_calls: Option<Box<StalledCalls>>,
     /// Number of completed calls.
@@ -80,6 +82,7 @@ impl Counters {
     pub fn merge(&mut self, other: &Counters) {
         self.latencies.merge(&other.latencies);
         self.write_latencies.merge(&other.write_latencies);
+        self.failed_latencies.merge(&other.failed_latencies);
         if let Some(other) = &other.stalled_calls {
             let stalled_calls = self.stalled_calls.get_or_insert_default();
             stalled_calls.raw.merge(&other.raw);

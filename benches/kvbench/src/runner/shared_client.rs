@@ -120,7 +120,10 @@ impl Interval {
                 counters.write_latencies.record(now - invoked);
             }
             match reply {
-                Err(failure) => counters.count(failure),
+                Err(failure) => {
+                    counters.failed_latencies.record(now - invoked);
+                    counters.count(failure);
+                }
                 Ok(_) if is_put => {}
                 Ok(None) => counters.errors.absent += 1,
                 Ok(Some(found)) => {

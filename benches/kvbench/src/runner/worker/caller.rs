@@ -3,6 +3,7 @@
 //! Only the futures of a single get, put or delete are not boxed. This keeps the caller's own future small, which
 //! matters with thousands of callers.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -37,12 +38,21 @@ struct Caller<T> {
     key_numbers: SmallVec<u64, 1>,
     /// Number of values written while recording a history.
     writes: u64,
+    /// Whether the current call has failed.
+    has_failed: Cell<bool>,
 }
 
 /// Makes calls until the schedule ends.
 pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
     let think_time = state.workload.think_time;
-    let mut caller = Caller { state: state.clone(), target, id, key_numbers: SmallVec::new(), writes: 0 };
+    let mut caller = Caller {
+        state: state.clone(),
+        target,
+        id,
+        key_numbers: SmallVec::new(),
+        writes: 0,
+        has_failed: Cell::new(false),
+    };
     let mut now = Instant::now();
     while let Some(slot) = state.schedule.next(now).await {
         let op = state.next_op();
@@ -89,6 +99,9 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
         state.on_completed(keys, scheduled, completed);
         if !matches!(op, WorkloadOp::Get | WorkloadOp::Scan | WorkloadOp::Total) {
             state.counters.borrow_mut().write_latencies.record(completed.saturating_duration_since(scheduled));
+        }
+        if caller.has_failed.take() {
+            state.counters.borrow_mut().failed_latencies.record(completed.saturating_duration_since(scheduled));
         }
         now = completed;
         if !think_time.is_zero() {
@@ -218,6 +231,7 @@ impl<T: Target> Caller<T> {
 
     fn count_failed<R>(&self, reply: &Result<R, Failure>) {
         if let Err(failure) = reply {
+            self.has_failed.update(|has_failed| has_failed || *failure != Failure::Underreplicated);
             self.state.counters.borrow_mut().count(*failure);
         }
     }
@@ -244,7 +258,7 @@ impl<T: Target> Caller<T> {
             }
             Ok(None) if self.state.allow_absent => {}
             Ok(None) => self.state.counters.borrow_mut().errors.absent += 1,
-            Err(failure) => self.state.counters.borrow_mut().count(*failure),
+            Err(_) => self.count_failed(reply),
         }
         if let Some(history) = &self.state.history {
             history.record_get(&self.key(number), span, reply);

@@ -6,6 +6,7 @@ use kvbench::report::chart::{self, Axis, Plot, Series};
 use kvbench::report::figures::{Figure, median};
 use kvbench::report::format::{count, distinct, time};
 
+use super::experiments::overload;
 use super::experiments::stores::{self, Quantity};
 use super::plan::{Group, Row, System};
 use super::results::{Results, Sample};
@@ -19,7 +20,26 @@ pub fn write(results: &Results, to: impl io::Write) -> io::Result<()> {
         let title = format!("{}: {subject}", Group::Stores.title());
         charts.extend(plot_stores(results, quantities).map(|plot| (title, plot)));
     }
+    charts.extend(overload::QUANTITIES.into_iter().filter_map(|quantity| plot_overload(results, quantity)));
     chart::write(heading, &results.machine, &charts, to)
+}
+
+/// Returns `quantity` by the offered load, with one line for each kind of call, or `None` if it was not measured.
+fn plot_overload(results: &Results, quantity: overload::Quantity) -> Option<(String, Plot<'static>)> {
+    let table = quantity.table(Group::Overload.experiment_dataset(results.quick)?);
+    let figures = results.figures.iter().filter(|figure| figure.table == table);
+    let line = |(style, name): (usize, &str)| {
+        let point = |factor: f64| {
+            let figure = figures.clone().find(|it| it.row == overload::row(name, factor))?;
+            Some((factor, figure.value))
+        };
+        Series { points: overload::FACTORS.into_iter().filter_map(point).collect(), name: name.to_owned(), style }
+    };
+    let names = distinct(figures.clone().filter_map(|figure| Some(figure.row.split_once(": ")?.0)));
+    let lines = Vec::from_iter(names.into_iter().enumerate().map(line));
+    let offer = Axis { title: "offered load, in multiples of the capacity", is_logarithmic: false, label: count };
+    let value = Axis { title: quantity.name, ..offer };
+    (!lines.is_empty()).then_some((table, Plot::Lines(offer, value, lines)))
 }
 
 /// Returns one panel of medians for each of `quantities`, or `None` if the group `stores` has no figures.

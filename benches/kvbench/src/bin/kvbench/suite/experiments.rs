@@ -8,6 +8,7 @@ mod budgets;
 pub mod callgrind;
 mod costs;
 mod kernel;
+pub mod overload;
 mod stalls;
 pub mod stores;
 pub mod targets;
@@ -28,6 +29,7 @@ impl Suite<'_> {
             Group::Transactions => self.compare_transfers(dataset).await,
             Group::Eventual => self.compare_modes(dataset).await,
             Group::Pipelines => self.compare_proxies(dataset).await,
+            Group::Overload => self.measure_overload(dataset).await,
             _ => Ok(()),
         }
     }

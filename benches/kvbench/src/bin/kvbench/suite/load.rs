@@ -219,6 +219,17 @@ pub fn workload(dataset: Dataset, load: Load, seconds: f64, seed: u64) -> Worklo
 
 /// Starts the thread of the load, and connects its clients.
 pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, clients: usize) -> anyhow::Result<Bench> {
+    connect_with_timeout(machine, servers, route, clients, CALL_TIMEOUT).await
+}
+
+/// Like [`connect`], for calls to ringkv with `timeout`.
+pub async fn connect_with_timeout(
+    machine: &Machine,
+    servers: &Servers,
+    route: Route<'_>,
+    clients: usize,
+    timeout: Duration,
+) -> anyhow::Result<Bench> {
     let threads = ThreadConfig { threads: 1, clients, pin: vec![machine.load_cpu] };
     let addresses = servers.addresses.join(",");
     let credential = servers.credential_file.as_ref().map(Credential::from_file).transpose()?;
@@ -226,7 +237,7 @@ pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, cli
         Some(external) => external.builder.clone(),
         None => ringkv::Client::builder().seeds(&servers.addresses).credential(credential),
     };
-    let builder = builder.connect_timeout(CALL_TIMEOUT).call_timeout(CALL_TIMEOUT);
+    let builder = builder.connect_timeout(CALL_TIMEOUT).call_timeout(timeout);
     match (servers.system, route) {
         (System::Ringkv, Route::Usual) => Bench::start(&builder, &threads).await,
         (System::ValkeyGroups, _) => {

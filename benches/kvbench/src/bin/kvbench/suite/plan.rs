@@ -78,6 +78,8 @@ pub enum Group {
     Eventual,
     /// Experiment: both modes of kvproxy against direct access to Valkey
     Pipelines,
+    /// Experiment: goodput at 0.5 to 10 times the capacity, for each kind of call
+    Overload,
 }
 
 impl Group {
@@ -102,6 +104,7 @@ impl Group {
             Group::Transactions => "Transactions",
             Group::Eventual => "Eventual keyspaces",
             Group::Pipelines => "Redis pipelines",
+            Group::Overload => "Overload",
         }
     }
 
@@ -112,6 +115,7 @@ impl Group {
             Group::Costs => COUNTED,
             Group::Stores => dataset(300_000, 100),
             Group::Commands => dataset(20_000, 100),
+            Group::Overload => dataset(20_000, 4 * KIB),
             Group::Transactions => dataset(100_000, 1),
             Group::Pipelines | Group::Targets | Group::Stalls => BASE,
             _ => return None,
