@@ -34,7 +34,9 @@ async fn save(carts: &Siblings, key: &str, seen: &Versioned, more: &[&str]) -> R
 /// Reads from R replicas, or from one if the others do not answer.
 async fn load(carts: &Siblings, key: &str) -> Result<Versioned, Error> {
     match carts.get(key).await {
-        Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) => carts.r(1).get(key).await,
+        Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Timeout) => {
+            carts.r(1).get(key).await
+        }
         result => result,
     }
 }

@@ -93,8 +93,11 @@ pub enum ErrorKind {
     OverLimit,
     /// The call got no definite reply before its timeout.
     Timeout,
-    /// The cluster cannot serve the call now, or the client's pending calls exceed its memory limit.
+    /// The cluster cannot serve the call now.
     Unavailable,
+    /// So many calls wait that this one would have timed out, or would exceed the client's memory limit. The call had
+    /// no effect. Back off before a retry, or pass the refusal on to whoever causes the load.
+    Overloaded,
     /// Others held the lock, or kept changing the keys, until the timeout.
     Contended,
     /// The lock has expired, or its key was changed. Another owner may hold it now.
@@ -220,7 +223,9 @@ impl Error {
             (_, Repr::Call(detail, _)) if detail.status() == Some(Status::ContextAhead) => Advice::StartOver,
             // The acquire has taken longer than the lock's TTL.
             (ErrorKind::LockLost, Repr::Local(..)) => Advice::FixRequest,
-            (ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Contended, _) => Advice::Retry,
+            (ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Contended, _) => {
+                Advice::Retry
+            }
             (ErrorKind::ConditionFailed | ErrorKind::LockLost | ErrorKind::Compacted | ErrorKind::SnapshotLost, _) => {
                 Advice::StartOver
             }
@@ -273,6 +278,7 @@ fn kind_of(detail: &Detail) -> ErrorKind {
         Detail::Rejected(failure) if failure.cause == Cause::Replied(Status::OverLimit) => ErrorKind::OverLimit,
         Detail::NoKeyspace(_) | Detail::KeyspaceDropped { .. } => ErrorKind::NoKeyspace,
         Detail::Deadline(_) => ErrorKind::Timeout,
+        Detail::Overloaded { .. } | Detail::Congested { .. } => ErrorKind::Overloaded,
         Detail::Contended | Detail::LockHeld => ErrorKind::Contended,
         Detail::SnapshotLost { .. } => ErrorKind::SnapshotLost,
         Detail::LockLost => ErrorKind::LockLost,

@@ -205,7 +205,7 @@
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
 //! - The pending calls of a client and its clones hold at most 256 MiB in calls of up to 16 KiB, and 1 GiB in larger
-//!   ones. Further calls of that size fail with [`ErrorKind::Unavailable`]. Large batches wait for each other instead.
+//!   ones. Further calls of that size fail with [`ErrorKind::Overloaded`]. Large batches wait for each other instead.
 //! - Writes above 16 KiB are sent 32 MiB at a time. Smaller calls, such as lock renewals, overtake those that wait.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
 //!   iterator of a larger call, sends nothing, and fails with [`ErrorKind::InvalidInput`].

@@ -10,6 +10,7 @@ use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, Value};
 use futures_util::future::{Either, select};
 use ringkv_net::unique_id;
+use ringkv_session::Admission;
 use ringkv_session::lock::{LockRecipe, Place};
 use ringkv_wire::command::Command;
 use ringkv_wire::value::ttl_to_ms;
@@ -116,7 +117,8 @@ impl<M: Mode> Client<M> {
             let mut place = Place::default();
             let mut losses = 0;
             loop {
-                let error = match Lock::new(&client, key.clone(), ttl).acquire_in_order(&mut place, &attempts).await {
+                let error = match Lock::new(&client, key.clone(), ttl).acquire_in_order(&mut place, &mut attempts).await
+                {
                     Ok(lock) => return Ok(lock),
                     Err(error) if error.kind() == ErrorKind::LockLost && losses < EARLY_LOSSES_MAX => {
                         losses += 1;
@@ -223,7 +225,7 @@ impl<M: Mode> Lock<M> {
     }
 
     /// Waits in the leader's queue, and tries to take the lock whenever it is the first.
-    async fn acquire_in_order(mut self, place: &mut Place, attempts: &Attempts) -> Result<Lock<M>> {
+    async fn acquire_in_order(mut self, place: &mut Place, attempts: &mut Attempts) -> Result<Lock<M>> {
         let mut is_held = false;
         loop {
             let map = self.leases()?.map().run(attempts.options()).await?;
@@ -235,10 +237,15 @@ impl<M: Mode> Lock<M> {
             let is_cut_short = timeout < attempts.limit.left();
             let options = Options { timeout: Some(timeout.min(attempts.limit.left())), ..attempts.options() };
             let reply = self.leases()?.submit(ringkv_session::Command::Query(query), options).await?;
+            attempts.on_begun();
             let reply = match results::query(reply) {
                 // The leader answers the last query only at the end of the time limit.
                 Err(Detail::Deadline(_)) if is_held && is_last => return Err(Detail::LockHeld.into()),
                 Err(Detail::Deadline(failure)) if is_cut_short && !failure.is_cluster_replaced => continue,
+                Err(refusal @ Detail::Congested { .. }) if !has_place => {
+                    *self.is_over.get_mut() = true;
+                    return Err(refusal.into());
+                }
                 reply => reply?,
             };
             let Some(is_first) = place.on_reply(reply.header.shard, reply.payload)? else { continue };
@@ -273,8 +280,7 @@ impl<M: Mode> Lock<M> {
         let limit = self.client.time_limit(options)?;
         let is_queued = !std::mem::take(self.is_over.get_mut());
         *self.renewed_ns.get_mut() = clock::now().boot_ns;
-        let token = match self.leases()?.command(self.recipe.acquire()).timeout_or_default(options.timeout).run().await
-        {
+        let token = match self.leases()?.command(self.recipe.acquire()).run_with(options).await {
             Ok(commit) => commit.version.ok_or_else(results::missing_result)?,
             Err(error) => {
                 *self.is_over.get_mut() = !is_queued && error.outcome() == Outcome::NotApplied;
@@ -426,7 +432,7 @@ impl<M: Mode> Lock<M> {
         if !self.process.is_current() {
             return Err(Detail::Forked { outcome: Outcome::NotApplied }.into());
         }
-        match self.leases()?.command(command).timeout_or_default(options.timeout).run().await {
+        match self.leases()?.command(command).run_with(Options { admission: Admission::Exempt, ..options }).await {
             Err(error) if error.is_condition_failed() => {
                 self.is_over.store(true, Ordering::Relaxed);
                 Err(self.report_loss(Detail::LockLost.into()))
@@ -445,7 +451,8 @@ impl<M: Mode> Drop for Lock<M> {
         {
             let release = self.recipe.release();
             // If the release fails, the TTL frees the lock.
-            let release = Box::pin(async move { _ = client.command(release).run().await });
+            let options = Options { admission: Admission::Exempt, ..Options::default() };
+            let release = Box::pin(async move { _ = client.command(release).run_with(options).await });
             let mode = &self.client.mode;
             if self.is_with_caller { mode.release_dropped(release) } else { mode.clean_up(release) }
         }

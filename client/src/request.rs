@@ -22,8 +22,9 @@ use crate::typed::Raw;
 use crate::{Bytes, Client, Error, Result};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use ringkv_session::{Call, GetCall, KeyspaceId};
+use ringkv_session::{Admission, Call, GetCall, KeyspaceId};
 use std::marker::PhantomData;
+use std::num::NonZeroU64;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -121,6 +122,8 @@ enum Limit {
     Timeout(Option<Duration>),
     /// See [`ringkv_session::Call::expiry_ns`].
     ExpiryNs(u64),
+    /// A timeout in ms, for a request that is a part of a task.
+    Part(Option<NonZeroU64>, Admission),
 }
 
 impl<T, O, M> Request<'_, T, O, M> {
@@ -162,6 +165,18 @@ impl<'a, T, O: sealed::Operation, M: Mode, F> Request<'a, T, O, M, F> {
             *slot = Limit::Timeout(timeout);
         }
         self
+    }
+
+    /// Runs the request as a part of a task, with the timeout and the admission of `options`.
+    pub(crate) fn run_with(mut self, options: Options) -> impl Future<Output = Result<T>> {
+        if let State::New(_, limit) = &mut self.state {
+            let timeout_ms = options.timeout.and_then(|timeout| NonZeroU64::new(to_ms(timeout).max(1)));
+            *limit = match options.admission {
+                Admission::Checked => Limit::Timeout(options.timeout),
+                admission => Limit::Part(timeout_ms, admission),
+            };
+        }
+        self.run()
     }
 
     pub(crate) fn edit(mut self, edit: impl FnOnce(&mut O)) -> Self {
@@ -211,8 +226,12 @@ impl<'a, T, O: sealed::Operation, M: Mode, F> Request<'a, T, O, M, F> {
                 }
             }
             State::New(operation, Limit::ExpiryNs(boot_ns)) => {
-                let expiry_ns = std::num::NonZeroU64::new(boot_ns);
+                let expiry_ns = NonZeroU64::new(boot_ns);
                 self.start(Call { expiry_ns, ..operation.into_call(keyspace) }, cx)
+            }
+            State::New(operation, Limit::Part(timeout_ms, admission)) => {
+                let timeout_ms = timeout_ms.map(NonZeroU64::get);
+                self.start(Call { timeout_ms, admission, ..operation.into_call(keyspace) }, cx)
             }
             State::Invalid(error) => Poll::Ready(Err(error)),
             _ => Poll::Ready((self.finish)(Err(Interrupted { reason: Reason::Closed, maybe_sent: false }))),

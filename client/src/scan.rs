@@ -14,6 +14,7 @@ use crate::snapshot::Pinned;
 use crate::{Advice, Client, Error, KeyRange, Part, ReadLevel, Result};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
+use ringkv_session::Admission;
 use ringkv_session::scan::{EventualScan, Fetch, ScanMerge, ScanSpec, ScanStep};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -109,14 +110,17 @@ impl<M: Mode> Merge<M> {
                 ScanStep::Done => return Ok(None),
             };
             let calls = client.mode.calls()?;
-            let submit = |fetch| {
+            let submit = |(at, fetch)| {
+                let is_beside = at > 0 && options.admission == Admission::Checked;
+                let options = if is_beside { Options { admission: Admission::Beside, ..options } } else { options };
                 let command = pinned.map_or_else(|| Fetch::command(fetch), |handle| handle.command(fetch));
                 calls.submit(options.call(command)).map(move |reply| (reply, fetch))
             };
-            let mut replies: FuturesUnordered<_> = fetches.iter().map(submit).collect();
+            let mut replies: FuturesUnordered<_> = fetches.iter().enumerate().map(submit).collect();
             while let Some((reply, fetch)) = replies.next().await {
                 merge.on_reply(fetch, results::query(reply)?.payload)?;
             }
+            options.admission = Admission::Later;
         }
     }
 }
@@ -236,6 +240,7 @@ impl<M: Mode, T> Scan<M, T> {
         let reading = self.reading.get_or_insert_with(|| {
             let client = self.client.clone();
             let spec = self.spec.clone();
+            let options = Options { admission: self.options.admission, ..options };
             let mut merge = mem::replace(&mut self.merge, Merge::Strong(None));
             Box::pin(async move {
                 let page = merge.next_page(&client, spec, options).await;
@@ -245,6 +250,9 @@ impl<M: Mode, T> Scan<M, T> {
         let (merge, mut page) = ready!(reading.as_mut().poll(cx));
         self.merge = merge;
         self.reading = None;
+        if page.is_ok() {
+            self.options.admission = Admission::Later;
+        }
         for row in page.iter_mut().flatten().flat_map(|page| &mut page.rows) {
             row.key = detach(mem::take(&mut row.key));
             row.value = detach(mem::take(&mut row.value));

@@ -21,7 +21,7 @@ use crate::{Advice, Bytes, Client, Error, IntoBytes, KeyRange, Lock, Result, Val
 use futures_util::future::join_all;
 use keyspaces::{Deferred, Item};
 use ringkv_session::transaction::{Ending, Run, Verdict};
-use ringkv_session::{Action, Command, Completion, Step, TtlChange};
+use ringkv_session::{Action, Admission, Command, Completion, Step, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -120,6 +120,9 @@ impl<M: Mode> Client<M> {
                 let output = handle.until_deadline(attempts.is_explicit, running).await;
                 let run = handle.finish(&attempts).await?;
                 let output = output?;
+                if run.has_read() {
+                    attempts.on_begun();
+                }
                 run.check_pools(&*client.map().run(attempts.options()).await?).map_err(Error::from)?;
                 let (ending, output) =
                     match output.and_then(|output| Ok((run.commit(conflicts).map_err(Error::from)?, output))) {
@@ -308,6 +311,8 @@ impl<M: Mode> Transaction<M> {
             if let Some(fetch) = this.with_run(|run| run.fetch(keyspace, &keys))? {
                 let mut call = fetch.call();
                 call.timeout_ms = this.read_options(options).timeout.map(crate::request::to_ms);
+                call.admission =
+                    if this.with_run(|run| Ok(run.has_read()))? { Admission::Later } else { this.options.admission };
                 let reply = client.mode.calls()?.submit(call);
                 let completion = results::completion(this.await_get(reply).await)?;
                 this.with_run(|run| run.on_fetched(fetch, completion))

@@ -170,6 +170,16 @@ tests:
         eval_time: 4m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: RingkvOverloaded
+    interval: 1m
+    input_series:
+      - {series: 'ringkv_conditions{job="ringkv", instance="bad", cause="CPU overload"}', values: '1x60'}
+      - {series: 'ringkv_conditions{job="ringkv", instance="good", cause="CPU overload"}', values: '0x60'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="RingkvOverloaded", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: RingkvDiskFull
     interval: 1m
     input_series:

@@ -147,6 +147,14 @@ groups:
           summary: The node {{ $labels.instance }} reports the condition `{{ $labels.cause }}`.
           remedy: Run `kvctl status`, which names the faulty node and the remedy.
 
+      - alert: RingkvOverloaded
+        expr: ringkv_conditions{cause=~".* overload|too many clients"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} refuses work because of `{{ $labels.cause }}`.
+          remedy: Lower the load, or add capacity. `kvctl status` has the remedy for each resource.
+
       - alert: RingkvDiskFull
         expr: ringkv_disk_full > 0
         for: 1m

@@ -63,6 +63,25 @@ pub struct Call {
     /// The boot time, in ns, at which the call ends at the latest. Unlike a timeout, it also binds the stores: they
     /// refuse a write that arrives later. Eventual writes that share a request get the latest deadline among them.
     pub expiry_ns: Option<std::num::NonZeroU64>,
+    /// Whether the session may refuse the call under overload.
+    pub admission: Admission,
+}
+
+/// The treatment of a call under overload. An operation of several calls is refused only at its start, so that the
+/// stores' work on its earlier calls is not wasted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Admission {
+    /// The call is refused if too many of its kind wait for its store.
+    #[default]
+    Checked,
+    /// The call begins a transaction, an update or a lock. It is refused if too many calls of such operations wait.
+    First,
+    /// The call reads a further shard for the first page of a scan, and is refused if the first such call was.
+    Beside,
+    /// The call continues an operation. It counts toward the limit, and is refused only just before its timeout.
+    Later,
+    /// The call waits for its whole timeout, as a part of a bulk call or the renewal of a lock should.
+    Exempt,
 }
 
 /// An operation that a session can perform.
@@ -154,7 +173,15 @@ pub struct StoreQuery {
 impl Call {
     /// Creates a call with the session's default timeout and read level.
     pub fn new(command: Command) -> Call {
-        Call { command, timeout_ms: None, level: None, max_result_bytes: None, ttl_ms: None, expiry_ns: None }
+        Call {
+            command,
+            timeout_ms: None,
+            level: None,
+            max_result_bytes: None,
+            ttl_ms: None,
+            expiry_ns: None,
+            admission: Admission::Checked,
+        }
     }
 }
 

@@ -36,6 +36,8 @@ pub struct SessionConfig {
     ///
     /// A call that exceeds its limit fails with [`crate::Error::Overloaded`], unless it is the only one of its class.
     pub pending_bytes_max: usize,
+    /// Whether all calls are [exempt](crate::Admission::Exempt) from overload control, as those of an operator's tool.
+    pub is_patient: bool,
     /// Sustained retries per second, shared by all shards. Following a leader hint does not count as a retry.
     pub retries_per_s: u32,
     /// Default consistency level of reads.
@@ -59,6 +61,7 @@ impl SessionConfig {
             window_requests: 64,
             window_bytes: 16 << 20,
             pending_bytes_max: 256 << 20,
+            is_patient: false,
             retries_per_s: 500,
             read_level: ReadLevel::Linearizable,
             rack: String::new(),

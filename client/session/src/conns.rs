@@ -9,6 +9,7 @@ pub(crate) mod diagnosis;
 use crate::call::queued_key::ShardBatch;
 use crate::conns::coalesce::Coalescer;
 use crate::conns::diagnosis::Endpoint;
+use crate::overload::CROWD_MIN;
 use crate::session::Actions;
 use crate::session::eventual::ConnClock;
 use ringkv_wire::frame::Decoder;
@@ -74,8 +75,8 @@ pub(crate) struct Conn {
     /// The time at which bytes last arrived.
     pub last_received_ns: u64,
     pub received_bytes: u64,
-    /// The time at which the store last reported that it is receiving or replicating large requests.
-    pub progress_ns: Option<u64>,
+    /// The time until which the store's last report of progress holds, or 0.
+    pub progress_until_ns: u64,
     /// Frames encoded during the current poll.
     pub out: Vec<u8>,
     /// The read request being assembled. Empty between polls.
@@ -92,15 +93,16 @@ impl Conn {
         self.hello.as_ref().is_some_and(|hello| hello.versions.1 >= feature.version())
     }
 
-    /// Returns the time until which the store's last report of progress holds, or 0.
-    pub fn progress_until_ns(&self) -> u64 {
-        self.progress_ns.map_or(0, |at_ns| at_ns + PROGRESS_NS)
+    /// Records a report of progress from a store that keeps `waiting_conns` connections waiting.
+    pub fn on_progress(&mut self, now_ns: u64, waiting_conns: u64) {
+        // The reports to a crowd may be late, and its handshakes would add to the load.
+        self.progress_until_ns = now_ns + if waiting_conns >= CROWD_MIN { 2 * PROGRESS_NS } else { PROGRESS_NS };
     }
 
     /// Returns whether a shard without requests in flight may exceed the windows, to send a value of `value_bytes`.
     /// Shards that cannot commit may otherwise keep the windows full for as long as the store reports progress.
     pub fn admits_idle_shard(&self, now_ns: u64, value_bytes: usize) -> bool {
-        self.progress_until_ns() > now_ns && value_bytes <= SMALL_VALUE_BYTES_MAX
+        self.progress_until_ns > now_ns && value_bytes <= SMALL_VALUE_BYTES_MAX
     }
 
     /// Returns the write request or the read request that is being assembled.
@@ -263,7 +265,7 @@ impl Conns {
             bytes: 0,
             last_received_ns: 0,
             received_bytes: 0,
-            progress_ns: None,
+            progress_until_ns: 0,
             out: Vec::new(),
             read_batch: RequestBatch::default(),
             write_batch: RequestBatch::default(),

@@ -210,12 +210,21 @@ pub enum Error {
     #[error("access denied (not applied): the token lacks the grant {0}; ask an administrator for a token that has it")]
     Forbidden(Box<Grant>),
     /// The client's pending calls exceed its memory limit. Nothing was sent.
-    #[error("client overloaded: pending calls hold {held} bytes, above the limit of {limit}; retry later")]
+    #[error("client overloaded: pending calls hold {held} bytes, above the limit of {limit}; back off before a retry")]
     Overloaded {
         /// Bytes held by pending calls, including this one.
         held: usize,
         /// The limit in bytes.
         limit: usize,
+    },
+    /// So many calls wait for the cluster that this one would have timed out. It had no effect.
+    #[error(
+        "overloaded (not applied): too many calls wait for this one to finish within its timeout of {timeout_ms} ms; \
+         back off before a retry, and see `kvctl status` for the resource that is short"
+    )]
+    Congested {
+        /// The call's timeout.
+        timeout_ms: u64,
     },
     /// The key was not read, because the values of other keys exceeded the size limit that the caller set for the call.
     #[error("the values of the call exceed its size limit; read this key in another call")]

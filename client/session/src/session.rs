@@ -20,6 +20,7 @@
 //! - `eventual`: carries the calls to eventual keyspaces.
 //! - `status`: carries status calls.
 //! - `writes` and `submit`: check new calls, and admit them to the queues.
+//! - `overload`: sheds hopeless calls, and reports refusals to a store.
 //! - `failures`: handles timeouts and lost connections.
 //! - `discovery`: fetches the cluster map, and switches the other parts to it.
 
@@ -27,6 +28,7 @@ mod discovery;
 pub(crate) mod eventual;
 mod failures;
 mod handlers;
+mod overload;
 mod pool;
 mod queries;
 mod requests;
@@ -126,7 +128,7 @@ impl Session {
         let connections = config.connections.min(CONNECTIONS_MAX);
         let config = SessionConfig { attempt_timeout_ms, window_requests, connections, ..config };
         Session {
-            calls: CallTable::new(),
+            calls: CallTable::new(config.is_patient),
             map: MapState::new(now, random),
             member: Member::default(),
             conns: Conns::new(attempt_timeout_ms * 1_000_000),
@@ -200,11 +202,12 @@ impl Session {
     /// Keys that violate a limit fail immediately and individually. Even if all keys fail, the completion is delivered
     /// by the next poll.
     pub fn submit(&mut self, now: Now, call: Call) -> CallId {
-        let timeout_ms = self.config.timeout_ms(&call);
-        let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
-        let (deadline_ns, expires) =
-            call.expiry_ns.map_or((deadline_ns, false), |ns| (deadline_ns.min(ns.get()), true));
-        let times = CallTimes { start_ns: now.boot_ns, deadline_ns, expires, kind: CallKind::of(&call.command) };
+        let mut times = CallTimes::new(now.boot_ns, self.config.timeout_ms(&call), CallKind::of(&call.command));
+        times.admission = call.admission;
+        if let Some(expiry_ns) = call.expiry_ns {
+            times.deadline_ns = times.deadline_ns.min(expiry_ns.get());
+            times.expires = true;
+        }
         let level = self.read_level(call.level);
         match call.command {
             Command::Get { keyspace, key } => self.submissions().submit_get(keyspace, key.into(), level, times),
@@ -264,8 +267,7 @@ impl Session {
     /// Like [`Session::submit`] with a [`Command::Get`], but cheaper.
     pub fn submit_get(&mut self, now: Now, get: GetCall) -> CallId {
         let timeout_ms = get.timeout_ms.unwrap_or(self.config.call_timeout_ms);
-        let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
-        let times = CallTimes { start_ns: now.boot_ns, deadline_ns, expires: false, kind: Some(CallKind::Get) };
+        let times = CallTimes::new(now.boot_ns, timeout_ms, Some(CallKind::Get));
         match get.mode {
             GetMode::Strong(level) => {
                 let level = self.read_level(level);
@@ -381,6 +383,9 @@ impl Session {
         self.rng.add_entropy(random);
         self.calls.now_ns = now.boot_ns;
         self.needs_purge |= self.calls.expire(now.boot_ns);
+        if self.calls.overload.is_watching() {
+            self.control_overload(now);
+        }
         if self.needs_purge && now.boot_ns >= self.next_purge_ns {
             self.purge_abandoned_keys();
             self.needs_purge = false;
@@ -462,7 +467,8 @@ impl Session {
     fn on_reply(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
         let Some(conn) = self.conns.table.get_mut(&key) else { return Ok(()) };
         if message.kind == Kind::Progress {
-            conn.progress_ns = Some(now.boot_ns);
+            conn.on_progress(now.boot_ns, message.id);
+            self.calls.overload.on_busy(now.boot_ns, message.id);
             return Ok(());
         }
         // A late reply to a request that already timed out is not an error. That to a withdrawn probe is normal.

@@ -75,6 +75,7 @@ pub struct Run {
     items: usize,
     bytes: usize,
     read_bytes: usize,
+    has_fetched: bool,
     /// The reason that a step or a condition was dropped. The run then cannot commit.
     refusal: Option<Error>,
 }
@@ -108,6 +109,11 @@ impl Run {
     /// Returns the level that the queries of a scan must have.
     pub fn level(&self) -> ReadLevel {
         self.level
+    }
+
+    /// Returns whether the cluster has served a read of the run.
+    pub fn has_read(&self) -> bool {
+        self.has_fetched || !self.ranges.is_empty()
     }
 
     /// Returns the read that [`Run::get`] needs for `keys`, or `None` if the run knows all their values.
@@ -147,6 +153,7 @@ impl Run {
             }
             self.reserve(id.1.len())?;
             self.read_bytes += value_bytes;
+            self.has_fetched = true;
             // The copy keeps a small value from holding the buffer of a whole reply.
             let value = found.map(|it| Value { value: Bytes::copy_from_slice(&it), ..it.to_value() });
             let version = found.map(|it| it.version());

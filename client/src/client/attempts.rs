@@ -6,7 +6,7 @@ use crate::transaction::turn::TurnGuard;
 use crate::{Client, Error, ErrorKind, ReadLevel, Result};
 use futures_util::future::{Either, select};
 use ringkv_session::transaction::Footprint;
-use ringkv_session::{Call, Command, SessionConfig};
+use ringkv_session::{Admission, Call, Command, SessionConfig};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -41,7 +41,12 @@ impl Attempts {
         let config = client.mode.calls()?.config();
         let limit = client.time_limit(options)?;
         Ok(Attempts {
-            options: Options { level: Some(strong_level(config)), ttl_ms: None, ..options },
+            options: Options {
+                level: Some(strong_level(config)),
+                ttl_ms: None,
+                admission: Admission::First,
+                ..options
+            },
             limit,
             is_explicit: client.has_explicit_timeout(options)?,
             retry_time_min: Duration::from_millis(config.attempt_timeout_ms).min(limit.left() / 8),
@@ -53,6 +58,11 @@ impl Attempts {
     /// Returns the options for the next call, which gets the time that is left.
     pub fn options(&self) -> Options {
         Options { timeout: Some(self.limit.left()), ..self.options }
+    }
+
+    /// Records that the cluster has served a call, so that overload no longer refuses the method at once.
+    pub fn on_begun(&mut self) {
+        self.options.admission = Admission::Later;
     }
 
     /// Returns the call that ends an attempt. The default timeout grows with its size.
@@ -86,6 +96,7 @@ impl Attempts {
         run: Footprint,
     ) -> Result<bool> {
         self.has_had_conflict = true;
+        self.on_begun();
         let left = self.left_to_retry();
         // Boxing keeps the future of a call without conflicts small.
         let has_turn = !self.left_to_retry().is_zero() && Box::pin(turn.take(run, left)).await;

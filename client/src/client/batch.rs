@@ -12,7 +12,7 @@ use crate::scan::Scan;
 use crate::{Bytes, Client, Error, IntoBytes, KeyRange, Outcome, Result, Value, WriteAck};
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::{
-    CALL_BYTES_MAX, Call, Command, Error as Detail, KEY_OVERHEAD_BYTES, Keys, KeyspaceId, MultiGetResults,
+    Admission, CALL_BYTES_MAX, Call, Command, Error as Detail, KEY_OVERHEAD_BYTES, Keys, KeyspaceId, MultiGetResults,
 };
 use std::fmt;
 use std::sync::Arc;
@@ -163,7 +163,7 @@ impl<M: Mode> Client<M> {
         let keys = keys.into_iter().map(IntoBytes::into_bytes);
         self.for_each(keys, Bytes::len, (Outcome::Applied, DELETES_IN_FLIGHT), move |key, options| {
             let client = client.clone();
-            async move { client.delete(key).timeout_or_default(options.timeout).run().await }
+            async move { client.delete(key).run_with(options).await }
         })
     }
 
@@ -237,7 +237,7 @@ pub(crate) async fn delete_scanned<T, M: Mode>(
     }
     let mut scan = scan.keys_only();
     let limit = options.timeout.map(super::TimeLimit::start);
-    let rest = || Options { timeout: limit.map(super::TimeLimit::left), ..options };
+    let rest = || Options { timeout: limit.map(super::TimeLimit::left), admission: Admission::Exempt, ..options };
     let mut deleted = 0;
     let result: Result<()> = async {
         while let Some(page) = scan.next_page().run(rest()).await? {

@@ -63,6 +63,7 @@ pub struct Builder {
     read_level: ReadLevel,
     rack: String,
     connections: usize,
+    pub(crate) is_patient: bool,
     pub(crate) io: IoSettings,
 }
 
@@ -77,6 +78,7 @@ impl Default for Builder {
             read_level: ReadLevel::Linearizable,
             rack: String::new(),
             connections: 4,
+            is_patient: false,
             io: IoSettings::default(),
         }
     }
@@ -227,6 +229,7 @@ impl Builder {
             call_timeout_ms: self.call_timeout.map_or(defaults.call_timeout_ms, ms),
             call_timeout_ms_per_mib: self.call_timeout.map_or(defaults.call_timeout_ms_per_mib, |_| 0),
             attempt_timeout_ms: ms(self.attempt_timeout),
+            is_patient: self.is_patient,
             read_level: self.read_level,
             rack: self.rack.clone(),
             connections: self.connections,

@@ -13,7 +13,7 @@ use crate::{Bytes, Client, Outcome, Result, Value, WriteAck};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
-use ringkv_session::{Cause, Command, Error as Detail, Failure, KEY_OVERHEAD_BYTES, Keys};
+use ringkv_session::{Admission, Cause, Command, Error as Detail, Failure, KEY_OVERHEAD_BYTES, Keys};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,6 +26,8 @@ use tokio::task::unconstrained;
 const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The same limit for the keys of a read, whose values have unknown sizes.
 const SMALL_KEYS_MAX: usize = 16;
+/// A larger batch is a bulk call, which waits under overload instead of being refused.
+const BULK_BYTES_MIN: usize = 256 << 10;
 /// The most keys in the first slice of a read, which measures the values.
 const PROBE_KEYS_MAX: usize = 1024;
 /// The longest time for which the other slices wait for that first one.
@@ -167,6 +169,8 @@ impl<M: Mode> Client<M> {
         let limit = TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms)));
         let is_default = options.timeout.is_none() && config.call_timeout_ms_per_mib > 0;
         let extension = Duration::from_millis(if is_default { config.call_timeout_ms } else { 0 });
+        let admission = if bytes >= BULK_BYTES_MIN { Admission::Exempt } else { options.admission };
+        let options = Options { admission, ..options };
         Ok(Flow { client: self.clone(), window: window.clone(), options, limit, extension })
     }
 

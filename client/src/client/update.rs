@@ -128,6 +128,7 @@ impl<M: Mode> Client<M> {
         let (old, has_waiters) =
             join(self.read(&key, attempts.options()), turn.is_busy(&key, attempts.limit.left())).await;
         let mut first_read = (!has_waiters).then_some(old?);
+        attempts.on_begun();
         let result = loop {
             let old = match first_read.take() {
                 Some(old) => old,

@@ -302,7 +302,9 @@ impl CallSender {
     /// Returns a slot at the driver that should run `call`.
     #[inline]
     pub(crate) fn slot(&self, call: &impl NewCall) -> CallSlot<'_> {
-        let driver = self.readers().and_then(|readers| readers.pick(call.command())).unwrap_or(self);
+        // Only the driver that has the commits can tell whether there is room for another transaction.
+        let readers = self.readers().filter(|_| !call.begins_operation());
+        let driver = readers.and_then(|readers| readers.pick(call.command())).unwrap_or(self);
         CallSlot { queue: &driver.0.0, slot: None, span: None }
     }
 

@@ -27,7 +27,7 @@ impl<M: Mode> Handle<M> {
 
     fn read_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Versioned, Plain, M> {
         self.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
-            handle.read_values(key).timeout_or_default(options.timeout).run().await
+            handle.read_values(key).run_with(options).await
         })
     }
 
@@ -44,7 +44,7 @@ impl<M: Mode> Handle<M> {
                 (update, _) => update,
             };
             let handle = handle.clone();
-            async move { handle.write(key, update).timeout_or_default(options.timeout).run().await }
+            async move { handle.write(key, update).run_with(options).await }
         })
     }
 }
@@ -67,7 +67,7 @@ impl<M: Mode> Lww<M> {
     /// as a whole.
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Option<Bytes>, Plain, M> {
         self.0.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
-            Lww(handle).get(key).timeout_or_default(options.timeout).run().await
+            Lww(handle).get(key).run_with(options).await
         })
     }
 
@@ -108,8 +108,12 @@ impl<M: Mode> Siblings<M> {
     pub fn delete_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Stored, Plain, M> {
         self.0.for_each_key(keys, Outcome::Applied, |handle, key, options| async move {
             let limit = handle.client.time_limit(options)?;
-            let context = handle.read_values(&key).timeout(limit.left()).run().await?.context;
-            handle.write(key, Update::Replace(None, context)).timeout(limit.left()).run().await
+            let context =
+                handle.read_values(&key).run_with(Options { timeout: Some(limit.left()), ..options }).await?.context;
+            handle
+                .write(key, Update::Replace(None, context))
+                .run_with(Options { timeout: Some(limit.left()), ..options })
+                .await
         })
     }
 }
@@ -132,9 +136,12 @@ impl<M: Mode> Set<M> {
     pub fn delete_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<usize, Plain, M> {
         self.0.for_each_key(keys, Outcome::Applied, |handle, key, options| async move {
             let limit = handle.client.time_limit(options)?;
-            let Versioned { values, context } = handle.read_values(&key).timeout(limit.left()).run().await?;
+            let Versioned { values, context } =
+                handle.read_values(&key).run_with(Options { timeout: Some(limit.left()), ..options }).await?;
             let remove = |element| {
-                handle.write(key.clone(), Update::Remove(element, context.clone())).timeout(limit.left()).run()
+                handle
+                    .write(key.clone(), Update::Remove(element, context.clone()))
+                    .run_with(Options { timeout: Some(limit.left()), ..options })
             };
             let removed = stream::iter(values).map(remove).buffered(REMOVALS_IN_FLIGHT).collect().await;
             Ok(combine(removed, Outcome::Applied)?.len())
@@ -146,7 +153,7 @@ impl<M: Mode> Counter<M> {
     /// Runs [`Counter::get`] for each key, like [`Lww::get_many`].
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<i64, Plain, M> {
         self.0.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
-            Counter(handle).get(key).timeout_or_default(options.timeout).run().await
+            Counter(handle).get(key).run_with(options).await
         })
     }
 

@@ -38,7 +38,7 @@ impl<M: Mode> Handle<M> {
                 EventualStep::Read(read) => self.call("", EventualOp::Scan(read), |it| results::eventual(it, false)),
                 EventualStep::Page(page) => return Ok(page),
             };
-            scan.on_reply(*read.timeout_or_default(options.timeout).run().await?)?;
+            scan.on_reply(*read.run_with(options).await?)?;
         }
     }
 }

@@ -86,6 +86,13 @@ impl Endpoint {
         self.builder.clone().credential(credential)
     }
 
+    /// Like [`Endpoint::builder`], for an operator's commands. Under overload, they wait instead of being refused.
+    pub fn patient_builder(&self, credential: Option<Credential>) -> Builder {
+        let mut builder = self.builder(credential);
+        builder.is_patient = true;
+        builder
+    }
+
     /// Turns an error of [`Builder::connect`] into a message that names the seeds, their
     /// source and a remedy.
     pub fn explain(&self, error: &Error) -> String {

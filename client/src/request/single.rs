@@ -55,7 +55,8 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`] if the key is not 1 to 65,535 bytes long, or the keyspace is eventual.
     /// - [`ErrorKind::Timeout`] if no replica served the read at its level before the timeout.
-    /// - [`ErrorKind::Unavailable`] if the store cannot serve the call, or the client is at its memory limit.
+    /// - [`ErrorKind::Unavailable`] if the store cannot serve the call.
+    /// - [`ErrorKind::Overloaded`] if too many calls wait already.
     /// - [`ErrorKind::NoKeyspace`] if the keyspace was dropped.
     /// - [`ErrorKind::AccessDenied`] if the credential is refused or lacks a grant.
     /// - [`ErrorKind::Closed`] after [`Client::close`] or the end of the client's runtime, and in a forked child.

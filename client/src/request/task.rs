@@ -6,7 +6,7 @@ use crate::watch::Cursor;
 use crate::{BatchError, Client, Error, Part, ReadLevel};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending};
-use ringkv_session::{Call, Command};
+use ringkv_session::{Admission, Call, Command};
 use ringkv_wire::value::ttl_to_ms;
 use std::fmt;
 use std::pin::Pin;
@@ -76,6 +76,7 @@ pub(crate) struct Options {
     pub timeout: Option<Duration>,
     pub level: Option<ReadLevel>,
     pub ttl_ms: Option<u64>,
+    pub admission: Admission,
 }
 
 impl Options {
@@ -84,7 +85,8 @@ impl Options {
     }
 
     pub fn call(self, command: Command) -> Call {
-        Call { timeout_ms: self.timeout.map(to_ms), level: self.level, ttl_ms: self.ttl_ms, ..Call::new(command) }
+        let Options { timeout, level, ttl_ms, admission } = self;
+        Call { timeout_ms: timeout.map(to_ms), level, ttl_ms, admission, ..Call::new(command) }
     }
 }
 

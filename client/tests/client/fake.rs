@@ -165,7 +165,7 @@ impl FakeCluster {
             Kind::Write | Kind::Read => {
                 return parts(message).into_iter().all(|part| self.handle_part(store, message, part, out));
             }
-            Kind::Clock => {}
+            Kind::Clock | Kind::Refusals => {}
             other => panic!("unexpected message from a client: {other:?}"),
         }
         true

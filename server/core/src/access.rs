@@ -146,6 +146,8 @@ pub fn authorize(map: &ClusterMap, sender: &Principal, role: Role, message: &Mes
         | Kind::EventualReply => return Err(Denial::WrongKind),
         // A reading affects only the reads of its own connection.
         Kind::Clock => return Ok(()),
+        // A report changes only the status, as a flood of requests could.
+        Kind::Refusals => return Ok(()),
         // Every client routes by the map. The store removes the secrets from the client's copy.
         Kind::Map => return Ok(()),
         Kind::Status if message.body == StatusRequest::Clock.body() => return Ok(()),

@@ -37,6 +37,7 @@ pub mod effects;
 pub mod eventual;
 mod integrity;
 pub mod link_health;
+pub mod overload;
 pub mod raft;
 mod replica;
 pub mod share;

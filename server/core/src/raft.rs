@@ -412,7 +412,7 @@ impl Raft {
 
     /// Reports the measured scheduling delay of the event loop, in ns.
     ///
-    /// The base election timeout becomes at least 3 times this delay, up to 1 s, so that an overloaded core does not
+    /// The base election timeout becomes at least 3 times this delay, up to 2 s, so that an overloaded core does not
     /// cause spurious elections.
     pub fn set_loop_lag(&mut self, lag_ns: u64) {
         let before_ns = self.timer.base_timeout_ns().max(self.timer.deadline_base_ns);

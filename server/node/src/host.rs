@@ -171,6 +171,10 @@ impl Host for NodeHost {
         with_backend!(self, |backend| backend.table.get(id).map_or(0, |conn| conn.backlog_bytes()))
     }
 
+    fn refuses_clients(&self) -> bool {
+        with_backend!(self, |backend| backend.table.refuses_clients())
+    }
+
     fn set_cluster_stores(&self, stores: usize) {
         with_backend!(self, |backend| backend.table.cluster_stores.set(stores));
     }

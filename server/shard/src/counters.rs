@@ -124,6 +124,8 @@ ringkv_core::counters! {
     /// Rejections for overload: of the memtables, the WAL, a connection, disk reads or a session table. Single
     /// operations that the session table rejects as busy also count.
     busy,
+    /// Calls that clients have refused for overload while they waited for this store, by their own reports.
+    refused_by_clients,
     /// Rejections because the disk is full.
     disk_full_rejected,
     /// Writes that were proposed before the leader lost its leadership. The outcome is unknown, and the client retries.

@@ -111,6 +111,10 @@ pub trait Host: 'static {
     fn backlog_bytes(&self, conn: ConnId) -> usize;
     /// Takes the number of stores in the cluster, all of which may connect to this one. The default does nothing.
     fn set_cluster_stores(&self, _stores: usize) {}
+    /// Returns whether the store has as many client connections as it takes. The default is `false`.
+    fn refuses_clients(&self) -> bool {
+        false
+    }
     /// Stops or resumes the input of a client. A few events may still follow. The default does nothing.
     fn pause_input(&self, _conn: ConnId, _is_paused: bool) {}
     /// Returns the IP address of an inbound connection's remote side, for the log. The default is `None`.

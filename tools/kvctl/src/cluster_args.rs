@@ -153,7 +153,7 @@ impl ClusterArgs {
     pub fn client_builder(&self) -> anyhow::Result<ringkv::Builder> {
         let endpoint = &self.connection()?.endpoint;
         let connect_timeout = endpoint.connect_timeout.filter(|_| self.timeout_ms.is_none()).unwrap_or(self.timeout());
-        let builder = endpoint.builder(self.credential()?).connect_timeout(connect_timeout);
+        let builder = endpoint.patient_builder(self.credential()?).connect_timeout(connect_timeout);
         Ok(self.given_timeout().into_iter().fold(builder, ringkv::Builder::call_timeout))
     }
 

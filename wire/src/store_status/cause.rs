@@ -25,6 +25,11 @@ pub enum Cause {
     SlowCpu,
     SlowDisk,
     SlowNetwork,
+    CpuOverload,
+    DiskOverload,
+    MemoryOverload,
+    NetworkOverload,
+    TooManyClients,
     Lost,
     Missing,
     Corrupt,
@@ -83,7 +88,7 @@ impl Explanation {
 
 impl Cause {
     /// The causes that a store notices itself. The others follow from a comparison of the stores' reports.
-    pub const OF_CONDITIONS: [Cause; 22] = [
+    pub const OF_CONDITIONS: [Cause; 27] = [
         Cause::Failed,
         Cause::AwaitingReset,
         Cause::Conflict,
@@ -98,6 +103,11 @@ impl Cause {
         Cause::SlowCpu,
         Cause::SlowDisk,
         Cause::SlowNetwork,
+        Cause::CpuOverload,
+        Cause::DiskOverload,
+        Cause::MemoryOverload,
+        Cause::NetworkOverload,
+        Cause::TooManyClients,
         Cause::Corrupt,
         Cause::Damaged,
         Cause::Diverged,
@@ -228,6 +238,38 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "slow network",
         "A store's round trips take much longer than those between its peers.",
         "Check the node's link for packet loss and overload. If the node is far away on purpose, run `kvctl node leaders NODE off`.",
+    ),
+    (
+        Cause::CpuOverload,
+        "CPU overload",
+        "Calls are refused, because they need more CPU time than a store has.",
+        "Lower the load, raise the node's CPU limit, or add nodes. If only one store is affected, look for hot keys.",
+    ),
+    (
+        Cause::DiskOverload,
+        "disk overload",
+        "Calls are refused, because they need more reads or writes than a store's disk can do.",
+        "Lower the load, or add nodes or faster disks. More memory saves reads.",
+    ),
+    (
+        Cause::MemoryOverload,
+        "memory overload",
+        "Calls are refused, because the requests and replies in progress fill a store's buffers.",
+        "Send fewer large values at a time, raise `--memory`, or add nodes.",
+    ),
+    (
+        Cause::NetworkOverload,
+        "network overload",
+        "Calls are refused, although a store has CPU time and disk capacity to spare.",
+        "Lower the load, or check the bandwidth to the clients and between the nodes. The limit may also be a follower \
+         or the client itself.",
+    ),
+    (
+        Cause::TooManyClients,
+        "too many clients",
+        "A store refuses new clients, because it has as many connections as it takes.",
+        "Close idle clients, and share one client in each process. A store takes 8,192 connections, and fewer only if \
+         `ulimit -n` is below 16,000 for each store.",
     ),
     (
         Cause::Lost,

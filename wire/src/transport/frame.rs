@@ -81,6 +81,8 @@ pub enum Kind {
     Transaction = 24,
     /// An empty message whose ID is a reading of the client's boot clock, in ns. It gets no reply.
     Clock = 25,
+    /// An empty message whose ID is the number of calls that the client has refused for overload. It gets no reply.
+    Refusals = 26,
 }
 
 impl Kind {

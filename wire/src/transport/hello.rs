@@ -107,7 +107,7 @@ impl fmt::Display for HandshakeStatus {
                 "the node belongs to no cluster yet; run `kvctl cluster init` once to found one"
             }
             HandshakeStatus::Busy => {
-                "the node has too many clients; close idle connections, or raise the node's `ulimit -n`"
+                "the node has too many clients; close idle ones, and share one client in each process"
             }
             HandshakeStatus::Starting => "the node is still starting; retry later",
             HandshakeStatus::NoToken => {

@@ -64,6 +64,8 @@ pub enum Feature {
     PastOwners,
     /// The readings of a client's clock, without which a store trusts no lease. Each connection negotiates them.
     ClockReadings,
+    /// A client's reports of the calls that it has refused. Each connection negotiates them.
+    RefusalReports,
 }
 
 impl Feature {
@@ -71,7 +73,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::Sweeps | Feature::MetaNotices | Feature::CachedReads => 13,
-            Feature::AbsentSince | Feature::PastOwners | Feature::ClockReadings => 14,
+            Feature::AbsentSince | Feature::PastOwners | Feature::ClockReadings | Feature::RefusalReports => 14,
         }
     }
 }

@@ -90,6 +90,11 @@ fn degrade(shard: &mut ShardHealth, cause: Cause, stores: &[StoreId]) {
         Cause::SlowCpu
             | Cause::SlowDisk
             | Cause::SlowNetwork
+            | Cause::CpuOverload
+            | Cause::DiskOverload
+            | Cause::MemoryOverload
+            | Cause::NetworkOverload
+            | Cause::TooManyClients
             | Cause::Unreliable
             | Cause::NoSpace
             | Cause::ClockJump

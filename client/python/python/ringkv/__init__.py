@@ -24,6 +24,7 @@ from ._errors import (
     NoKeyspaceError,
     Outcome,
     OverLimitError,
+    OverloadedError,
     TimeoutError,
     UnavailableError,
 )
@@ -56,6 +57,7 @@ __all__ = [
     "NoKeyspaceError",
     "Outcome",
     "OverLimitError",
+    "OverloadedError",
     "Row",
     "Scan",
     "Set",

@@ -73,7 +73,11 @@ class TimeoutError(Error, builtins.TimeoutError):
 
 
 class UnavailableError(Error):
-    """The cluster cannot serve the call now, or the client's pending calls exceed its memory limit."""
+    """The cluster cannot serve the call now."""
+
+
+class OverloadedError(TimeoutError, UnavailableError):
+    """So many calls wait that this one would have timed out. It had no effect. Back off before a retry."""
 
 
 class ContendedError(Error):
@@ -98,7 +102,7 @@ class ClosedError(Error):
     advice = Advice.RECONNECT
 
 
-_KINDS = {kind.__name__.removesuffix("Error"): kind for kind in Error.__subclasses__()}
+_KINDS = {kind.__name__.removesuffix("Error"): kind for kind in [*Error.__subclasses__(), OverloadedError]}
 
 # A traceback should show the name under which the application catches the exception.
 for _kind in [Error, *_KINDS.values()]:

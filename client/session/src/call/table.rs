@@ -1,6 +1,7 @@
 //! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
 mod eventual;
+mod overload;
 
 use crate::call::arena::Arena;
 use crate::call::deadlines::Deadlines;
@@ -8,9 +9,10 @@ use crate::call::eventual::EventualCall;
 use crate::call::get::{GetCounts, ReadKey};
 use crate::call::keys::Keys;
 use crate::call::queued_key::QueuedKey;
-use crate::call::{CallId, Commit, Completion, ReadSource, SMALL_BYTES_MAX, WriteAck};
+use crate::call::{Admission, CallId, Commit, Completion, ReadSource, SMALL_BYTES_MAX, WriteAck};
 use crate::conns::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
+use crate::overload::{End, Overload, QueueId};
 use crate::slab::Slab;
 use crate::stats::calls::{CallKind, CallStats};
 use bytes::Bytes;
@@ -91,9 +93,23 @@ pub(crate) struct CallTimes {
     pub expires: bool,
     /// The kind under which the statistics count the call, if they do.
     pub kind: Option<CallKind>,
+    pub admission: Admission,
+    /// The queue of overload control in which the call counts.
+    pub queue: Option<QueueId>,
 }
 
 impl CallTimes {
+    #[inline]
+    pub fn new(start_ns: u64, timeout_ms: u64, kind: Option<CallKind>) -> CallTimes {
+        let deadline_ns = start_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
+        CallTimes { start_ns, deadline_ns, expires: false, kind, admission: Admission::Checked, queue: None }
+    }
+
+    #[inline]
+    pub fn timeout_ns(&self) -> u64 {
+        self.deadline_ns.saturating_sub(self.start_ns)
+    }
+
     #[inline]
     fn is_single_get(&self) -> bool {
         matches!(self.kind, Some(CallKind::Get | CallKind::EventualRead))
@@ -176,12 +192,13 @@ pub(crate) struct CallTable {
     /// The connection errors, which explain why calls fail.
     pub diagnosis: Diagnosis,
     pub stats: CallStats,
+    pub overload: Overload,
     /// The time of the latest reply or poll, which the statistics take as the end of a call.
     pub now_ns: u64,
 }
 
 impl CallTable {
-    pub fn new() -> CallTable {
+    pub fn new(is_patient: bool) -> CallTable {
         CallTable {
             table: Slab::new(),
             deadlines: Deadlines::new(),
@@ -192,6 +209,7 @@ impl CallTable {
             arena: Arena::default(),
             diagnosis: Diagnosis::default(),
             stats: CallStats::default(),
+            overload: Overload::new(is_patient),
             now_ns: 0,
         }
     }
@@ -358,7 +376,7 @@ impl CallTable {
             self.done.push((call, Completion::Get(Ok(found))));
             prefetch_ahead(self.done.last());
             self.gets.done += 1;
-            return self.remove(call.0);
+            return self.remove(call.0, End::Served);
         }
         if !state.end_key(at) {
             return;
@@ -481,7 +499,7 @@ impl CallTable {
     pub fn cancel(&mut self, call: CallId) {
         if let Some(state) = self.table.get(call.0) {
             self.stats.cancelled += u64::from(state.times.kind.is_some());
-            self.remove(call.0);
+            self.remove(call.0, End::Other);
             self.table.release(call.0);
         }
     }
@@ -515,9 +533,10 @@ impl CallTable {
 
     /// Drops the state of a call. Its slot stays reserved.
     #[inline]
-    fn remove(&mut self, id: u64) {
+    fn remove(&mut self, id: u64, end: End) {
         let Some(&CallState { times, bytes, deadline_group, .. }) = self.table.get(id) else { return };
         self.table.clear(id);
+        self.overload.on_ended(self.now_ns, &times, bytes, end);
         self.pending_bytes[usize::from(bytes > SMALL_BYTES_MAX)] -= bytes;
         self.gets.pending -= usize::from(times.is_single_get());
         self.deadlines.on_ended(deadline_group, |call| self.table.get(call).is_some());
@@ -525,12 +544,15 @@ impl CallTable {
 
     fn finish(&mut self, id: u64) {
         if let Some(state) = self.table.get_mut(id) {
+            let mut end = End::Other;
             if let Some(kind) = state.times.kind {
-                self.stats.record(kind, &state.results, self.now_ns.saturating_sub(state.times.start_ns));
+                let error = kind.error_of(&state.results);
+                self.stats.record(kind, error.as_ref(), self.now_ns.saturating_sub(state.times.start_ns));
+                end = End::of(error.as_ref());
             }
             self.gets.done += usize::from(state.times.is_single_get());
             self.done.push((CallId(id), std::mem::replace(&mut state.results, Completion::Get(Ok(None)))));
-            self.remove(id);
+            self.remove(id, end);
         }
     }
 
@@ -550,9 +572,9 @@ mod tests {
 
     #[test]
     fn deadline_group_drops_completed_calls() {
-        let mut calls = CallTable::new();
+        let mut calls = CallTable::new(false);
         let open = |calls: &mut CallTable| {
-            let times = CallTimes { start_ns: 0, deadline_ns: u64::MAX, expires: false, kind: None };
+            let times = CallTimes::new(0, u64::MAX, None);
             calls.open(Payload::Other, Completion::Get(Ok(None)), 1, times, Cause::NotSent)
         };
         let slow = open(&mut calls);

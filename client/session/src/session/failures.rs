@@ -34,7 +34,7 @@ impl FailureHandler<'_> {
             let sent_ns = request.sent_ns;
             let conn = self.conns.table.get(&key);
             let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
-            let reported_ns = conn.map_or(0, |conn| conn.progress_until_ns());
+            let reported_ns = conn.map_or(0, |conn| conn.progress_until_ns);
             let expected_bytes = request.received_bytes + (now.boot_ns - sent_ns) / TRICKLE_NS_PER_BYTE;
             let is_trickling =
                 reported_ns <= now.boot_ns && receiving.is_some_and(|it| it.received_bytes < expected_bytes);

@@ -34,6 +34,8 @@ const CONN_WINDOW: usize = 1024;
 const RECONNECT_CHECK_NS: u64 = 20_000_000;
 /// The most queries of one such check. The others wait for later ones, so that an outage does not occupy the driver.
 const CHECKED_QUERIES_MAX: usize = 1024;
+/// The conditions and steps that a store with a tenth of a core gets through in 1 ms, without yielding.
+const TRANSACTION_ITEMS_PER_MS: usize = 8;
 /// Number of attempts after which a query fails if the store reports a block as unreadable.
 const UNREADABLE_ATTEMPTS: u32 = 3;
 
@@ -72,6 +74,11 @@ impl PendingQuery {
     /// Returns the longest time for which the store holds the query on purpose, ms.
     pub fn wait_ms(&self) -> u64 {
         self.query.kind.wait_ms()
+    }
+
+    /// Returns the time for which a slow store may work on the query without a report of progress, ms.
+    pub fn work_ms(&self) -> u64 {
+        self.transaction.as_ref().map_or(0, |own| own.item_count() / TRANSACTION_ITEMS_PER_MS) as u64
     }
 
     /// Returns the factor of the attempt timeout. One timeout points to a failed store, and more to a slow one, whose
@@ -178,7 +185,7 @@ impl SubmitHandler<'_> {
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
         let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let pending = PendingQuery { stores, ..PendingQuery::new(call, query, level, times.deadline_ns) };
-        match self.check_capacity(bytes) {
+        match self.check_capacity(call, bytes) {
             Ok(()) => self.queries.waiting.push(pending),
             Err(error) => self.calls.fail(call, 0, error),
         }

@@ -144,6 +144,12 @@ impl Requests {
         self.timeouts.first().map_or(u64::MAX, |&(due_ns, _)| due_ns)
     }
 
+    /// Returns the connection of the request that has waited for longest, other than a long poll.
+    pub fn longest_waiting_conn(&self) -> Option<ConnKey> {
+        let waiting = self.table.iter().map(|(_, request)| request).filter(|request| request.kind.wait_ms() == 0);
+        waiting.min_by_key(|request| request.sent_ns).map(|request| request.conn)
+    }
+
     /// Returns the request whose attempt timeout has passed first, with its ID. The caller extends or finishes it.
     pub fn next_expired(&mut self, now: Now) -> Option<(u64, &Request)> {
         loop {
@@ -224,8 +230,11 @@ impl Requests {
         }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         let timeout_ms = config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
-        let factor = if let RequestKind::Query(_, pending) = &request.kind { pending.timeout_factor() } else { 1 };
-        request.deadline_ns = now.boot_ns + factor * timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
+        let timeout_ms = match &request.kind {
+            RequestKind::Query(_, pending) => pending.timeout_factor() * timeout_ms + pending.work_ms(),
+            _ => timeout_ms,
+        };
+        request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
         request.received_bytes = conn.received_bytes;
         request.place = conn.in_flight.len();

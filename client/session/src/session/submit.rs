@@ -1,4 +1,4 @@
-//! Opens new calls, checks the memory limit, and passes each call to the queue for its kind.
+//! Opens new calls, checks the limits on memory and on load, and passes each call to the queue for its kind.
 
 use super::handlers::SubmitHandler;
 use crate::call::eventual::{EventualCall, EventualOp};
@@ -31,7 +31,7 @@ impl SubmitHandler<'_> {
         };
         let bytes = key.len() + KEY_OVERHEAD_BYTES;
         let call = self.calls.open_get(self.shards[s].id, keyspace, key, level, bytes, times);
-        match self.check_capacity(bytes) {
+        match self.check_capacity(call, bytes) {
             Ok(()) => self.shards.push(s, QueuedKey::read(call, 0, level)),
             Err(error) => self.calls.fail(call, 0, error),
         }
@@ -49,7 +49,7 @@ impl SubmitHandler<'_> {
         let bytes = keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES;
         let call =
             self.calls.open(Payload::Read(keyspace, keys, level), results, bytes, times, self.map.initial_cause());
-        let overloaded = self.check_capacity(bytes).err();
+        let overloaded = self.check_capacity(call, bytes).err();
         self.routes().route_read(call, keyspace, level, overloaded.as_ref());
         call
     }
@@ -76,7 +76,7 @@ impl SubmitHandler<'_> {
             valid.push(op);
         }
         let call = self.calls.open(Payload::Write(valid), results, bytes, times, self.map.initial_cause());
-        let capacity = self.check_capacity(bytes);
+        let capacity = self.check_capacity(call, bytes);
         let mut invalid = invalid.into_iter().peekable();
         for at in 0..count {
             match invalid.next_if(|(index, _)| *index == at).map(|(_, error)| error).or_else(|| capacity.clone().err())
@@ -103,7 +103,7 @@ impl SubmitHandler<'_> {
         };
         let bytes = key.len() + KEY_OVERHEAD_BYTES;
         let call = self.calls.open_get(shard, keyspace, key, ReadLevel::Any, bytes, times);
-        match self.check_capacity(bytes) {
+        match self.check_capacity(call, bytes) {
             Ok(()) => self.eventual_routes().start_last_write(call, shard, keyspace, quorum, bytes),
             Err(error) => self.calls.fail(call, 0, error),
         }
@@ -117,7 +117,7 @@ impl SubmitHandler<'_> {
         };
         let bytes = request.bytes();
         let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.map.initial_cause());
-        match self.check_capacity(bytes) {
+        match self.check_capacity(call, bytes) {
             Ok(()) if self.defer_write(times.start_ns, call, 0, bytes) => {}
             Ok(()) => self.eventual_routes().start(call),
             Err(error) => self.calls.fail(call, 0, error),
@@ -125,13 +125,21 @@ impl SubmitHandler<'_> {
         call
     }
 
-    /// Checks the memory limit after a call of `bytes` bytes was added. A call that is the only one of its size class
-    /// always passes, because a retry could never succeed otherwise.
+    /// Checks the limits after `call` was added with `bytes` bytes. A call that is the only one of its size class passes
+    /// the memory limit, because a retry could never succeed otherwise.
     #[inline]
-    pub(super) fn check_capacity(&self, bytes: usize) -> Result<(), Error> {
+    pub(super) fn check_capacity(&mut self, call: CallId, bytes: usize) -> Result<(), Error> {
         let is_large = bytes > SMALL_BYTES_MAX;
         let held = self.calls.pending_bytes()[usize::from(is_large)] + self.member.others_bytes(is_large);
         let limit = self.config.pending_bytes_max.saturating_mul(if is_large { LARGE_LIMIT_FACTOR } else { 1 });
-        if held <= limit || held == bytes { Ok(()) } else { Err(Error::Overloaded { held, limit }) }
+        if held > limit && held > bytes {
+            return Err(Error::Overloaded { held, limit });
+        }
+        if self.calls.overload.is_watching() { self.check_load(call) } else { Ok(()) }
+    }
+
+    #[cold]
+    fn check_load(&mut self, call: CallId) -> Result<(), Error> {
+        self.calls.join_queue(call, true, |keyspace, key| self.shards.store_of(keyspace, key))
     }
 }

@@ -41,8 +41,11 @@ pub enum CallKind {
     Status,
 }
 
+/// The number of kinds.
+pub(crate) const KINDS: usize = CallKind::Status as usize + 1;
+
 /// The names of the kinds, in the order of their declaration.
-const KIND_NAMES: [&str; CallKind::Status as usize + 1] = [
+const KIND_NAMES: [&str; KINDS] = [
     "get",
     "get_many",
     "put",
@@ -122,7 +125,7 @@ impl CallKind {
 
 /// The number of calls of each [`CallKind`].
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct CallCounts([u64; KIND_NAMES.len()]);
+pub struct CallCounts([u64; KINDS]);
 
 impl CallCounts {
     /// Returns the number of calls of one kind.
@@ -243,9 +246,9 @@ impl CallStats {
         self.read_latency.record(elapsed_ns / 1_000);
     }
 
-    pub(crate) fn record(&mut self, kind: CallKind, completion: &Completion, elapsed_ns: u64) {
+    pub(crate) fn record(&mut self, kind: CallKind, error: Option<&Error>, elapsed_ns: u64) {
         self.completed.0[kind as usize] += 1;
-        match kind.error_of(completion).map(|error| error.outcome()) {
+        match error.map(Error::outcome) {
             None => {}
             Some(Outcome::Applied) => self.errors.applied += 1,
             Some(Outcome::NotApplied) => self.errors.not_applied += 1,
@@ -277,9 +280,10 @@ mod tests {
     #[test]
     fn failed_call_counts_once_under_its_most_uncertain_outcome() {
         let mut stats = CallStats::default();
+        let mut record = |kind: CallKind, completion| stats.record(kind, kind.error_of(&completion).as_ref(), 0);
         let unknown = Error::Closed { outcome: Outcome::Unknown };
         let results = vec![Ok(WriteAck { version: 1 }), Err(Error::KeySize { bytes: 0 }), Err(unknown)];
-        stats.record(CallKind::PutMany, &Completion::WriteMany(results), 0);
+        record(CallKind::PutMany, Completion::WriteMany(results));
         let store = StoreId::new(1, 0);
         let context = Context::none();
         let reply = EventualReply {
@@ -293,7 +297,7 @@ mod tests {
             page: None,
             now_ms: 0,
         };
-        stats.record(CallKind::EventualWrite, &Completion::Eventual(Ok(Box::new(reply))), 0);
+        record(CallKind::EventualWrite, Completion::Eventual(Ok(Box::new(reply))));
         assert_eq!(stats.errors, ErrorCounts { applied: 1, not_applied: 0, unknown: 1 });
         assert_eq!((stats.completed.total(), stats.write_latency.count()), (2, 2));
     }

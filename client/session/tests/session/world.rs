@@ -217,7 +217,7 @@ impl World {
             let parts = match kind {
                 Kind::Read => split_by_shard(body),
                 Kind::Write => split_write(body),
-                Kind::Clock => continue,
+                Kind::Clock | Kind::Refusals => continue,
                 _ => vec![body],
             };
             let request = |body| SentRequest { conn: key, store: *store, id, kind, body };

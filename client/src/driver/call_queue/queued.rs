@@ -4,7 +4,7 @@
 
 use super::span::CallSpan;
 use super::{KeyspaceNames, SlotId};
-use ringkv_session::{Call, CallId, CallKind, Command, GetCall, GetMode, Now, Session, SessionConfig};
+use ringkv_session::{Admission, Call, CallId, CallKind, Command, GetCall, GetMode, Now, Session, SessionConfig};
 use ringkv_wire::prefetch::prefetch_ahead;
 use std::collections::VecDeque;
 
@@ -12,6 +12,12 @@ use std::collections::VecDeque;
 pub(crate) trait NewCall {
     /// Returns the command, or `None` for a single get.
     fn command(&self) -> Option<&Command>;
+
+    /// Returns whether the call is the [first](Admission::First) of an operation.
+    #[inline]
+    fn begins_operation(&self) -> bool {
+        false
+    }
 
     fn timeout_ms(&self, config: &SessionConfig) -> u64;
 
@@ -24,6 +30,11 @@ impl NewCall for Call {
     #[inline]
     fn command(&self) -> Option<&Command> {
         Some(&self.command)
+    }
+
+    #[inline]
+    fn begins_operation(&self) -> bool {
+        self.admission == Admission::First
     }
 
     #[inline]

@@ -118,7 +118,7 @@ fn error_class(error: &Error) -> &'static str {
         Error::Deadline(_) => "deadline",
         Error::Rejected(_) => "rejected",
         Error::Aborted(_) => "aborted",
-        Error::Overloaded { .. } => "overloaded",
+        Error::Overloaded { .. } | Error::Congested { .. } => "overloaded",
         Error::Underreplicated { .. } => "underreplicated",
         Error::Closed { .. } | Error::Forked { .. } | Error::Runtime(_) => "closed",
         _ if error.advice() == Advice::FixRequest => "invalid",

@@ -81,8 +81,8 @@ impl ElectionTimer {
     /// disks may be slow. It is also at least 3 times the scheduling delay and the round trip.
     pub fn base_timeout_ns(&self) -> u64 {
         (ELECTION_TIMEOUT_NS << self.timeouts.min(3))
-            .max(self.loop_lag_ns.saturating_mul(3))
             .min(ELECTION_TIMEOUT_NS_MAX)
+            .max(self.loop_lag_ns.saturating_mul(3).min(2 * ELECTION_TIMEOUT_NS_MAX))
             .max(self.delays.round_trip_ns.saturating_mul(3).min(MEASURED_NS_MAX))
     }
 

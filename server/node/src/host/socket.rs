@@ -33,7 +33,7 @@ pub fn remote_ip(socket: &impl AsFd) -> Option<std::net::IpAddr> {
 pub fn log_connection_limit(socket: &impl AsFd, has_displaced: bool) {
     let from = remote_ip(socket).map_or_else(|| "an unknown address".to_owned(), |ip| ip.to_string());
     let action = if has_displaced { "closed a connection of the token that has the most, for" } else { "rejected" };
-    tracing::warn!("{action} {from}: a store has too many connections; close unused clients, or raise `ulimit -n`");
+    tracing::warn!("{action} {from}: a store has too many connections; close unused clients, and see `kvctl status`");
 }
 
 /// Logs that a connection is closed because of its unsent bytes. `remote_ip` is `None` for an outbound connection.

@@ -91,6 +91,10 @@ impl<C> ConnTable<C> {
         Some(conn)
     }
 
+    pub fn refuses_clients(&self) -> bool {
+        self.clients.borrow().count() >= self.limits.clients_max
+    }
+
     /// Adds an outbound connection. The caller reports the dial's outcome with `on_dialed` or `remove`.
     pub fn add_outbound(&self, new_conn: impl FnOnce(ConnId) -> C) -> Rc<C> {
         let id = self.new_id();

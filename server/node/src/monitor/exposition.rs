@@ -130,6 +130,12 @@ fn requests(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "Connections and requests that were refused for their credential or its rights.",
         node.counter("access_denied"),
     )?;
+    page.family(
+        "ringkv_overload_refusals_total",
+        "Calls that clients have refused while they waited for this node, and requests that its stores found no room for.",
+        "by",
+        [("client", node.counter("refused_by_clients")), ("store", node.counter("busy"))],
+    )?;
     let errors = Operation::TIMED.into_iter().chain([Operation::Other]).flat_map(|op| {
         let counts = node.totals.operations[op as usize].errors;
         ERROR_REASONS.map(|reason| [("op", op.name()), ("reason", reason)]).into_iter().zip(counts)

@@ -228,6 +228,7 @@ impl Store {
                 if let Some(lag_ns) = self.env.timing.expect_large_input(bytes) {
                     self.shards.set_loop_lag(lag_ns);
                 }
+                self.health.monitor.suspend(now.boot_ns, self.env.timing.held_until_ns());
             }
         }
     }

@@ -67,7 +67,7 @@ ringkv_wire::handlers! {
     net() -> NetHandler {
         reads env, shards;
         changes net, counters, meter, events;
-    } callers [IntegrityHandler, ClusterHandler]
+    } callers [TransactionHandler, IntegrityHandler, ClusterHandler]
 
     /// Picks, starts and ends memtable flushes.
     flushes() -> FlushHandler {
@@ -111,7 +111,7 @@ ringkv_wire::handlers! {
     /// Admits transactions, runs two-phase commit, and releases the requests that have waited for its locks.
     transactions() -> TransactionHandler {
         reads env;
-        changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter;
+        changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter, events;
     } callers []
 
     /// Sends, receives and installs tables, for lagging replicas and for corruption repair.

@@ -42,8 +42,8 @@ pub(super) struct Net {
     pub(super) links: PeerLinks,
     ingress: Ingress,
     windows: Windows,
-    /// Earliest time of the next progress message to the peers, boot ns.
-    next_announcement_ns: u64,
+    /// The time of the last progress message to the peers, boot ns, and the bytes that it has announced.
+    announcement: (u64, usize),
     map_message: MapMessage,
 }
 
@@ -75,7 +75,7 @@ impl Net {
             links: PeerLinks::new(map.clone()),
             ingress: Ingress::default(),
             windows: Windows::default(),
-            next_announcement_ns: 0,
+            announcement: (0, 0),
             map_message: MapMessage::new(map),
         }
     }

@@ -297,7 +297,8 @@ fn is_answer(error: &Error, has_wrong_clocks: bool) -> bool {
             Cause::Replied(Status::RetryUnsafe) => has_wrong_clocks,
             _ => false,
         },
-        Error::Deadline(_) | Error::Underreplicated { .. } | Error::NoCluster(_) | Error::Overloaded { .. } => false,
+        Error::Deadline(_) | Error::Underreplicated { .. } | Error::NoCluster(_) => false,
+        Error::Overloaded { .. } | Error::Congested { .. } => false,
         _ => true,
     }
 }

@@ -7,6 +7,7 @@ use super::{CallState, CallTable, CallTimes, KeyProgress, Payload};
 use crate::call::arena::Arena;
 use crate::call::eventual::EventualCall;
 use crate::call::{CallId, Completion};
+use crate::overload::End;
 use crate::stats::calls::CallKind;
 use bytes::Bytes;
 use ringkv_wire::eventual::in_place::LastWrite;
@@ -73,6 +74,6 @@ impl CallTable {
         self.done.push((call, Completion::Get(Ok(found))));
         prefetch_ahead(self.done.last());
         self.gets.done += 1;
-        self.remove(call.0);
+        self.remove(call.0, End::Served);
     }
 }

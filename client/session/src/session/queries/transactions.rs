@@ -51,6 +51,10 @@ fn home_of(map: &ClusterMap, transaction: &Transaction) -> Option<(u8, Position)
 }
 
 impl PendingTransaction {
+    pub(super) fn item_count(&self) -> usize {
+        self.transaction.keys().count()
+    }
+
     /// Returns the shard that coordinates the transaction according to the session's map.
     pub(super) fn coordinator(&self, state: &mut MapState) -> Result<ShardId, Error> {
         let Some(map) = state.current.clone() else { return Ok(ShardId::META) };
@@ -121,7 +125,7 @@ impl SubmitHandler<'_> {
         let op = Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Command, key, value };
         let bytes = transaction.bytes() + transaction.keys().count() * KEY_OVERHEAD_BYTES;
         let call = self.calls.open(Payload::Write([op].into()), results, bytes, times, self.map.initial_cause());
-        match self.check_capacity(bytes) {
+        match self.check_capacity(call, bytes) {
             Ok(()) => self.queries.queue_transaction(self.calls, call, transaction),
             Err(error) => self.calls.fail(call, 0, error),
         }

@@ -289,6 +289,9 @@ impl RetryHandler<'_> {
         meta: &ReplyMeta,
     ) {
         let Some(lane) = items.first().map(|item| item.lane) else { return };
+        if meta.header.status == Status::Busy {
+            self.calls.overload.on_busy(now.boot_ns, 0);
+        }
         self.routes().requeue(s, items);
         if lane.is_stale() {
             return worst.into_iter().for_each(|decision| self.on_stale_read_refused(now, s, lane, decision, meta));

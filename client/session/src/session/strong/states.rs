@@ -16,6 +16,12 @@ impl Shards {
         self.state_at(at)
     }
 
+    /// Returns the presumed leader for a key of a strong keyspace.
+    pub(in crate::session) fn store_of(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Option<StoreId> {
+        let s = self.owner_of(keyspace, key)?;
+        (!self.states[s].is_eventual).then_some(self.states[s].target)
+    }
+
     /// Returns the index of the shard `id`, if it serves.
     pub(in crate::session) fn serving(&mut self, id: ShardId) -> Option<usize> {
         let at = self.map.as_ref()?.shard_index(id)?;

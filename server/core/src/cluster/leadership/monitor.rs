@@ -10,6 +10,7 @@ use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState, UNABLE_SHARDS_MAX};
 use ringkv_wire::store_status::Cause;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The length of a first demotion.
 const DEMOTION_NS_MIN: u64 = 10_000 * MS;
@@ -17,6 +18,9 @@ const DEMOTION_NS_MIN: u64 = 10_000 * MS;
 const DEMOTION_NS_MAX: u64 = 600_000 * MS;
 /// A longer round trip indicates queueing, because no real distance takes this long.
 const BACKLOG_NS: u64 = 1_000 * MS;
+
+/// The longest time for which announced work suspends the verdicts. A steady stream of it must not hide a fault.
+const SUSPENSION_NS_MAX: u64 = 8_000 * MS;
 
 /// What a store knows about itself at one tick.
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,6 +132,8 @@ pub struct Monitor {
     awaits_space: bool,
     /// The time since which the disk has kept the replicas behind their leaders.
     impaired_since_ns: Option<u64>,
+    /// The time in which delays and silence are no evidence.
+    suspension_ns: Range<u64>,
 }
 
 impl Monitor {
@@ -148,8 +154,21 @@ impl Monitor {
         (now_ns / crate::raft::HEARTBEAT_NS + 3 + random % 3) * crate::raft::HEARTBEAT_NS
     }
 
+    /// Keeps all verdicts as they are until `until_ns`, because this store or a peer has announced work that blocks its
+    /// event loop.
+    pub fn suspend(&mut self, now_ns: u64, until_ns: u64) {
+        let from_ns = if now_ns < self.suspension_ns.end { self.suspension_ns.start } else { now_ns };
+        self.suspension_ns = from_ns..until_ns;
+    }
+
+    fn is_suspended(&self, now_ns: u64) -> bool {
+        self.suspension_ns.contains(&now_ns) && now_ns < self.suspension_ns.start + SUSPENSION_NS_MAX
+    }
+
     /// Records a heartbeat. One from a store that is no peer is ignored.
     pub fn on_heartbeat(&mut self, now_ns: u64, from: StoreId, heartbeat: StoreHeartbeat) {
+        let echo_ns = if self.is_suspended(now_ns) { 0 } else { heartbeat.echo_ns };
+        let heartbeat = StoreHeartbeat { echo_ns, ..heartbeat };
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.on_heartbeat(now_ns, self.started_ns, heartbeat);
         }
@@ -165,6 +184,11 @@ impl Monitor {
     /// Judges the links and the store's speed. The caller then examines its groups, and sends the heartbeats.
     /// `is_dead` tells whether the cluster has given up a node, whose silence then says nothing about this store.
     pub fn tick(&mut self, now_ns: u64, peers: &BTreeSet<StoreId>, local: Local, is_dead: impl Fn(NodeId) -> bool) {
+        if self.is_suspended(now_ns) && local.priority == Priority::Fit {
+            self.ticked_ns = now_ns;
+            self.ticks = self.ticks.wrapping_add(1);
+            return;
+        }
         self.peers.retain(|store, _| peers.contains(store));
         for &store in peers {
             self.peers.entry(store).or_default().tick(now_ns);

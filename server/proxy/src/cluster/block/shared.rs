@@ -194,7 +194,10 @@ impl Group {
                     return true;
                 }
                 // The cause may be one block, such as the write of a token that may only read.
-                Err(error) if error.outcome() == Outcome::NotApplied && error.kind() != ErrorKind::Timeout => {
+                Err(error)
+                    if error.outcome() == Outcome::NotApplied
+                        && !matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Overloaded) =>
+                {
                     let is_alone = round.len() == 1;
                     return end(round, if is_alone { Err(error.into()) } else { Ok(Progress::NeedsValues) });
                 }

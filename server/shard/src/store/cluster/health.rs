@@ -11,6 +11,7 @@ use ringkv_core::commit_time::{CommitTime, Timeout};
 use ringkv_core::conditions::{Conditions, Problems};
 use ringkv_core::eventual::Replica;
 use ringkv_core::leadership::{Local, Monitor, Outgoing, Priority, Probe};
+use ringkv_core::overload::{Bottleneck, Refusals, Shortages};
 use ringkv_storage::wal::Record;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::Link;
@@ -29,6 +30,8 @@ const FLUSH_STALL: Timeout = Timeout { min_ms: 3_000, commits: 16 };
 const CONGESTED_AFTER_NS: u64 = 400_000_000;
 /// The time for which optional work then waits, such as flushing idle trees and shrinking the WAL, ns.
 const CONGESTED_FOR_NS: u64 = 15_000_000_000;
+/// The loop lag, or the age of a WAL write, from which the CPU or the disk counts as short, ns.
+const SHORTAGE_NS: u64 = 20_000_000;
 /// The protocol version from which a padded probe on the bulk link also ends a stall of the append link.
 const ONE_PROOF_VERSION: u16 = 13;
 /// The protocol version from which a heartbeat may have [`StoreHeartbeat::machine_ns`].
@@ -72,6 +75,9 @@ pub(in crate::store) struct Health {
     /// The number of flushes until then.
     flushes: u64,
     announced: Announced,
+    bottleneck: Bottleneck,
+    /// The CPU time of the core at the last tick, ns.
+    cpu_ns: u64,
 }
 
 impl Health {
@@ -92,6 +98,8 @@ impl Health {
             flushed_ns: now.boot_ns,
             flushes: 0,
             announced: Announced::default(),
+            bottleneck: Bottleneck::default(),
+            cpu_ns: env.host.cpu_ns(),
         }
     }
 
@@ -140,6 +148,7 @@ impl HealthHandler<'_> {
             }
         }
         let local = self.measure_store(now, lag_ns);
+        let overload = self.find_overload(now, now.boot_ns.saturating_sub(previous_tick_ns), &local);
         let is_dead = |node| self.env.map.node(node).is_some_and(|it| it.state.is_absent());
         // The groups need the store's new priority, and the heartbeats need theirs.
         self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local, is_dead);
@@ -164,7 +173,8 @@ impl HealthHandler<'_> {
         if !self.health.is_ready {
             self.health.is_ready = self.cluster.reporter.is_redundant && self.has_caught_up();
         }
-        let problems = self.problems();
+        let mut problems = self.problems();
+        problems.extend(overload.map(|cause| ((cause, None), Vec::new())));
         let [begun, ended] = self.health.conditions.update(now.boot_ns, problems);
         self.log_conditions(&begun, &ended);
     }
@@ -200,6 +210,20 @@ impl HealthHandler<'_> {
             self.wal.mark_congested(now, CONGESTED_FOR_NS);
         }
         local
+    }
+
+    /// Returns the resource for whose lack calls are refused. The last tick was `elapsed_ns` ago.
+    fn find_overload(&mut self, now: Now, elapsed_ns: u64, local: &Local) -> Option<Cause> {
+        let cpu_ns = self.env.host.cpu_ns();
+        let busy_ns = cpu_ns.saturating_sub(std::mem::replace(&mut self.health.cpu_ns, cpu_ns));
+        let is_writing_late = local.waiting_ns > SHORTAGE_NS || self.env.is_write_stalled();
+        let short = Shortages {
+            cpu: local.lag_ns > SHORTAGE_NS || busy_ns > elapsed_ns / 4 * 3,
+            disk: is_writing_late || self.env.read_timer.has_queue(),
+            memory: self.net.conns.lacks_memory(),
+        };
+        let refusals = Refusals { by_clients: self.counters.refused_by_clients, by_store: self.counters.busy };
+        self.health.bottleneck.tick(now.boot_ns, refusals, short)
     }
 
     /// Returns the commit time for the store's timeouts. A slow store counts if a shard needs it for its majority.
@@ -297,6 +321,7 @@ impl HealthHandler<'_> {
             (Cause::DiskFull, self.wal.lacks_space(self.env)),
             (Cause::FlushStalled, self.health.is_flush_stalled()),
             (Cause::NoDescriptors, self.lacks_descriptors()),
+            (Cause::TooManyClients, self.env.host.refuses_clients()),
             (Cause::Unreliable, self.env.is_unreliable()),
             (Cause::ClockJump, self.env.clock.borrow().step_ms() != 0),
         ];

@@ -2,7 +2,7 @@
 //!
 //! The loop lag is how late an iteration starts. Raft lengthens its election timeout when the lag is high, so that an
 //! overloaded core does not start needless elections. The store keeps the largest lag and halves it on each periodic
-//! tick.
+//! tick. A lag that is expected from announced work holds until all replicas have had the time for that work.
 
 use ringkv_wire::ids::Now;
 
@@ -13,6 +13,10 @@ const LOOP_LAG_MAX_NS: u64 = 300_000_000;
 
 /// The time for which each byte of a large message may block an event loop on a slow machine, ns.
 const BLOCKING_NS_PER_BYTE: u64 = 20;
+/// Cap on an expected lag, ns. The failover of a store that dies meanwhile still takes under 4 s.
+const EXPECTED_LAG_MAX_NS: u64 = 600_000_000;
+/// An expected lag above [`LOOP_LAG_MAX_NS`] holds for this multiple of itself.
+const HOLD_FACTOR: u64 = 5;
 
 pub(crate) struct LoopTiming {
     iteration_start: Now,
@@ -22,6 +26,8 @@ pub(crate) struct LoopTiming {
     loop_lag_ns: u64,
     /// The longest lag since [`LoopTiming::take_peak_lag_ns`], without the cap.
     peak_lag_ns: u64,
+    /// The time until which the lag does not decay, boot ns.
+    held_until_ns: u64,
     next_periodic_ns: u64,
 }
 
@@ -32,6 +38,7 @@ impl LoopTiming {
             scheduled_wake_ns: now.boot_ns,
             loop_lag_ns: 0,
             peak_lag_ns: 0,
+            held_until_ns: 0,
             next_periodic_ns: now.boot_ns + PERIODIC_NS,
         }
     }
@@ -55,7 +62,7 @@ impl LoopTiming {
         self.iteration_start = now;
         let lag_ns = now.boot_ns.saturating_sub(due_ns);
         self.peak_lag_ns = self.peak_lag_ns.max(lag_ns);
-        self.raise_lag(lag_ns)
+        self.raise_lag(lag_ns.min(LOOP_LAG_MAX_NS))
     }
 
     pub(crate) fn take_peak_lag_ns(&mut self) -> u64 {
@@ -64,12 +71,20 @@ impl LoopTiming {
 
     /// Expects this store or a peer to process `bytes` without yielding. Returns the loop lag in ns if it has grown.
     pub(crate) fn expect_large_input(&mut self, bytes: u64) -> Option<u64> {
-        self.raise_lag(bytes.saturating_mul(BLOCKING_NS_PER_BYTE))
+        let lag_ns = bytes.saturating_mul(BLOCKING_NS_PER_BYTE).min(EXPECTED_LAG_MAX_NS);
+        if lag_ns > LOOP_LAG_MAX_NS {
+            self.held_until_ns = self.held_until_ns.max(self.iteration_start.boot_ns + HOLD_FACTOR * lag_ns);
+        }
+        self.raise_lag(lag_ns)
+    }
+
+    /// Returns the time until which this store or a peer may be in the middle of very long announced work, boot ns.
+    pub(crate) fn held_until_ns(&self) -> u64 {
+        self.held_until_ns
     }
 
     /// Records a measured or expected lag. Returns the loop lag in ns if it has grown.
     fn raise_lag(&mut self, lag_ns: u64) -> Option<u64> {
-        let lag_ns = lag_ns.min(LOOP_LAG_MAX_NS);
         if lag_ns <= self.loop_lag_ns {
             return None;
         }
@@ -77,9 +92,11 @@ impl LoopTiming {
         Some(lag_ns)
     }
 
-    /// Halves the loop lag and returns the new value, ns.
+    /// Halves the loop lag, unless it is held, and returns the new value, ns.
     pub(crate) fn decay_lag(&mut self) -> u64 {
-        self.loop_lag_ns /= 2;
+        if self.iteration_start.boot_ns >= self.held_until_ns {
+            self.loop_lag_ns /= 2;
+        }
         self.loop_lag_ns
     }
 

@@ -77,7 +77,7 @@ impl Env {
             HandshakeStatus::Removed => {
                 "the cluster has removed this node; delete the data directory to join again".to_owned()
             }
-            HandshakeStatus::Busy => "it has too many connections; raise its `ulimit -n`".to_owned(),
+            HandshakeStatus::Busy => "it has too many connections; see `kvctl status`".to_owned(),
             // The node is stopping, or gossip reports its failed store.
             _ if reply.from.node == peer.node => return,
             _ => format!(

@@ -184,7 +184,7 @@ impl Store {
             Kind::Map => self.replies().on_map_request(reply_to, body),
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
             Kind::Status => Activity::Status.run(|| self.on_status_request(reply_to, &body)),
-            Kind::Clock => unreachable!("the connection keeps the readings of its client's clock"),
+            Kind::Clock | Kind::Refusals => unreachable!("the connection takes the messages that get no reply"),
             Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
             Kind::Heartbeat => match self.health().on_heartbeat(now, peer, link, body) {
                 Ok(true) => {}

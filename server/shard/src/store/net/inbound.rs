@@ -42,6 +42,9 @@ const COALESCED_REPLY_BYTES: usize = 64 << 10;
 /// A transfer counts as running while its connection has received bytes within this time, ns.
 const RECEIVING_NS: u64 = 500_000_000;
 
+/// The most refusals that one report of a client counts for, so that no counter overflows.
+const REPORTED_REFUSALS_MAX: u64 = 1 << 24;
+
 /// An inbound connection with a valid hello.
 struct Conn {
     role: Role,
@@ -56,6 +59,8 @@ struct Conn {
     is_accepted: bool,
     /// Whether a meta message has arrived, which shows that the remote store has established its link and reads it.
     has_carried_meta: bool,
+    /// Whether the connection has closed, and that event waits behind its deferred input.
+    has_left: bool,
     /// Time at which the store answered the hello, boot ns.
     opened_ns: u64,
     /// Time at which bytes last arrived, boot ns.
@@ -265,16 +270,23 @@ impl Conns {
         self.open.get(&conn).map_or(0, |open| open.opened_ns)
     }
 
-    /// Sends a progress message to each client that is uploading a large request. With `to_waiting`, also sends one to
-    /// each client that awaits a reply.
-    pub(super) fn report_progress(&mut self, now: Now, to_waiting: bool) {
-        for &conn in &self.of_clients {
-            let Some(open) = self.open.get_mut(&conn) else { continue };
+    /// Sends a progress message to each client that is uploading a large request, or whose input `is_held`. With
+    /// `to_waiting`, also sends one to each client that awaits a reply.
+    pub(super) fn report_progress(&mut self, now: Now, to_waiting: bool, is_held: impl Fn(ConnId) -> bool) {
+        let waits = |&(&conn, open): &(&ConnId, &Conn)| {
             let is_uploading = open.decoder.has_partial_message() && open.is_receiving(now);
-            if is_uploading || (to_waiting && open.in_flight > 0) {
-                frame::encode(Kind::Progress, 0, &[], open.out(conn, &mut self.unsent));
+            is_uploading || is_held(conn) || (to_waiting && open.in_flight > 0)
+        };
+        let waiting = Vec::from_iter(self.clients().filter(waits).map(|(&conn, _)| conn));
+        for &conn in &waiting {
+            if let Some(open) = self.open.get_mut(&conn) {
+                frame::encode(Kind::Progress, waiting.len() as u64, &[], open.out(conn, &mut self.unsent));
             }
         }
+    }
+
+    pub(super) fn mark_left(&mut self, conn: ConnId) {
+        self.open.entry(conn).and_modify(|open| open.has_left = true);
     }
 
     /// Returns the remote store of `conn` if its greeting was accepted.
@@ -407,6 +419,14 @@ impl NetHandler<'_> {
         }
         if message.kind == Kind::Clock {
             open.clock.on_reading(message.id, now.boot_ns);
+            return None;
+        }
+        if message.kind == Kind::Refusals {
+            self.counters.refused_by_clients += message.id.min(REPORTED_REFUSALS_MAX);
+            return None;
+        }
+        // Nobody would get the reply.
+        if open.has_left && message.kind == Kind::Read {
             return None;
         }
         // Raft's flow control limits the messages of peers, so they do not count as in flight.

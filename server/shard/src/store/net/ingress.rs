@@ -65,6 +65,11 @@ pub(super) struct Ingress {
 }
 
 impl Ingress {
+    /// Returns whether input of `conn` waits here, or may wait in its socket because of a pause.
+    pub(super) fn holds_input_of(&self, conn: ConnId) -> bool {
+        self.deferred.bytes_of(conn) > 0 || self.paused.contains(&conn)
+    }
+
     /// Resumes as many connections of each tenant as its deferred input has room for.
     fn resume(&mut self, host: &SharedHost, pause_bytes: usize) {
         self.resume_order.retain(|&tenant, conns| {
@@ -165,6 +170,9 @@ impl Net {
             ingress.resume_order.values_mut().for_each(|conns| conns.retain(|paused| *paused != conn));
         }
         let Some(tenant) = self.conns.client_tenant(conn) else { return Some(event) };
+        if is_closed {
+            self.conns.mark_left(conn);
+        }
         // The host can apply backpressure only to the input that it has not delivered.
         if ingress.deferred.bytes_of(conn) >= QUANTUM_BYTES && ingress.behind.insert(conn) {
             env.host.pause_input(conn, true);

@@ -71,8 +71,8 @@ pub fn all(map: &ClusterMap) -> Vec<Sample> {
             Kind::Eventual => eventual(map),
             Kind::Admin => commands(map).into_iter().map(admin_request).collect(),
             Kind::Map => vec![("map".into(), 0u64.to_le_bytes().into(), GRANTS)],
-            // A reading gets no reply and needs no right, so the sample is a map request behind one.
-            Kind::Clock => vec![("clock reading".into(), Vec::new(), GRANTS)],
+            // These get no reply and need no right, so the sample is a map request behind one.
+            Kind::Clock | Kind::Refusals => vec![(format!("{kind:?}"), Vec::new(), GRANTS)],
             Kind::Status => vec![("status".into(), Vec::new(), MONITOR)],
             Kind::Peer
             | Kind::Snapshot
@@ -94,7 +94,7 @@ pub fn all(map: &ClusterMap) -> Vec<Sample> {
         assert!(!bodies.is_empty(), "{kind:?} needs a sample");
         bodies.into_iter().map(move |(name, body, allowed)| {
             let mut frames = encoded(|out| frame::encode(kind, 1, &body, out));
-            if kind == Kind::Clock {
+            if matches!(kind, Kind::Clock | Kind::Refusals) {
                 frame::encode(Kind::Map, 1, &0u64.to_le_bytes(), &mut frames);
             }
             Sample { name, kind, frames, allowed: allowed.split_whitespace().collect() }

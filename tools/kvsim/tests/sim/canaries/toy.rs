@@ -138,7 +138,7 @@ impl ToyStore {
                 self.config.map.encode(&mut body);
                 Kind::MapReply
             }
-            Kind::Clock => return,
+            Kind::Clock | Kind::Refusals => return,
             other => panic!("{other:?}"),
         };
         let mut frame = Vec::new();

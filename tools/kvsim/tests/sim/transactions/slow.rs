@@ -1,7 +1,7 @@
 //! Transactions and snapshots on a cluster whose nodes are all slow.
 
 use super::{HOME, OTHER, Script, commit, increments, two_groups};
-use crate::harness::{MS, Setup};
+use crate::harness::{MS, SHARD, Setup};
 use futures_util::future::join_all;
 use kvsim::faults::lasting::LastingFault;
 use kvsim::workload::snapshot::SnapshotReader;
@@ -47,6 +47,24 @@ fn snapshots_beside_transactions(faults: &[LastingFault], timeout_ms: u64) {
             harness.run(async move { reader.timeout_ms(timeout_ms).take(PinLevel::Snapshot, async |_| ()).await });
         assert!(taken.is_ok(), "{faults:?}, round {round}: {taken:?}");
     }
+}
+
+#[test]
+fn long_step_of_a_large_transaction_causes_no_election() {
+    let harness = Setup { limits: StoreLimits::default(), ..Setup::default() }.start();
+    let elections = harness.cluster.checker.elections();
+    let transaction = increments((0..20_000).map(|number| format!("{{tag}}{number}")));
+    let client = harness.caller.client.clone();
+    let committed = harness.spawn(async move { commit(&client, transaction, 20_000).await });
+    assert!(harness.run_until(5_000, || harness.cluster.running_counter("transaction_entries") > 0));
+    // The leader needs this long for the entry on a tenth of a core.
+    let leader = harness.leader(SHARD);
+    harness.cluster.pause(leader, true);
+    harness.sleep(1_600);
+    harness.cluster.pause(leader, false);
+    assert!(harness.wait_for(committed).is_ok());
+    harness.sleep(5_000);
+    assert_eq!(harness.cluster.checker.elections(), elections);
 }
 
 #[test]

@@ -127,6 +127,7 @@ impl TransactionHandler<'_> {
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
         // A transaction yields to other tenants at its coordinator, so an overload there must also give it priority.
         let client = self.consensus.transactions.leader(id.shard).and_then(|it| it.coordinator.reply_to(id)).copied();
+        self.net().announce_transaction(now, part.weight().keys);
         let content = Content::Part(id, part);
         let candidate = Candidate { slot, client: client.as_ref(), bytes: part.bytes(), content };
         self.writes().admit(now, &candidate).map_err(Obstacle::status)

@@ -70,6 +70,7 @@ impl TransactionHandler<'_> {
             }
             ProposeDecision::Reject(status) => return Err(status),
         }
+        self.net().announce_transaction(now, transaction.keys().count());
         let candidate = Candidate { slot, client: Some(&reply_to), bytes, content: Content::Transaction(&transaction) };
         let admission = self.writes().admit(now, &candidate);
         if matches!(admission, Ok(()) | Err(Obstacle::Drain)) {

@@ -41,6 +41,7 @@ impl NetHandler<'_> {
             link: hello.link,
             is_accepted: false,
             has_carried_meta: false,
+            has_left: false,
             opened_ns: now.boot_ns,
             received_ns: 0,
             clock: Default::default(),

@@ -91,7 +91,12 @@ impl Conns {
         self.total_reply_bytes() > self.buffer_bytes
     }
 
-    /// Returns whether they do, and leave no room for the tenant of `conn`.
+    /// Returns whether the unsent replies or the partly received requests exceed their bound.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        self.is_overloaded() || self.client_partial_bytes.total() > self.buffer_bytes / 2
+    }
+
+    /// Returns whether the unsent replies exceed their bound, and leave no room for the tenant of `conn`.
     #[inline]
     fn is_overloaded_for(&self, conn: ConnId) -> bool {
         let has_room = |tenant| self.reply_bytes.admits_within(self.total_reply_bytes(), tenant, self.buffer_bytes);
