@@ -8,6 +8,7 @@ pub mod accidents;
 mod contended;
 pub mod disk_space;
 mod eventual;
+mod overload;
 pub mod progress;
 mod recovery;
 

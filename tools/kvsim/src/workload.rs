@@ -12,6 +12,7 @@ pub mod eventual;
 pub mod history;
 mod lock;
 pub mod mix;
+pub mod overload;
 pub mod processes;
 mod scan;
 pub mod snapshot;

@@ -51,6 +51,8 @@ pub enum Feature {
     LostNodes,
     /// Faults outside the fault model. Errors and unavailability are then allowed; incorrect results are not.
     BeyondFaultModel,
+    /// The run ends with a client that offers 2 to 10 times what its link carries. 60% of that capacity must succeed.
+    Overload,
 }
 
 /// The pairs of features that cannot meet. The first of each is kept, unless only the second is required.
@@ -69,6 +71,11 @@ const CONFLICTS: &[(Feature, Feature)] = &[
     (Feature::Placement, Feature::TinyLimits),
     (Feature::Placement, Feature::SlowLinks),
     (Feature::Placement, Feature::Progress),
+    // The cluster must be whole, and have room for the writes.
+    (Feature::Accident, Feature::Overload),
+    (Feature::BeyondFaultModel, Feature::Overload),
+    (Feature::SmallDisks, Feature::Overload),
+    (Feature::Placement, Feature::Overload),
 ];
 
 impl Feature {
@@ -89,7 +96,7 @@ impl Feature {
             Feature::Commands | Feature::DenseFaults | Feature::Membership => 75,
             Feature::Snapshots | Feature::Transactions | Feature::Accident => 60,
             Feature::GrayFailures | Feature::ClientFaults => 50,
-            Feature::Eventual | Feature::Splits => 30,
+            Feature::Eventual | Feature::Splits | Feature::Overload => 30,
             Feature::Contention | Feature::AddedStores => 20,
             Feature::SlowCluster | Feature::LostNodes | Feature::TinyLimits | Feature::SmallDisks => 12,
             Feature::SlowLinks | Feature::BeyondFaultModel => 5,

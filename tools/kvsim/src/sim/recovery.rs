@@ -67,7 +67,8 @@ impl Simulation {
             && (!cluster.plan.workload.has_snapshots || self.check_snapshot())
             && self.check_eventual()
             && self.check_convergence()
-            && (!cluster.plan.has(Feature::Accident) || self.check_accident());
+            && (!cluster.plan.has(Feature::Accident) || self.check_accident())
+            && (!cluster.plan.has(Feature::Overload) || self.check_overload());
     }
 
     /// Adds a read of every key to the history. Outside the fault model a shard need not answer, but it must be right.

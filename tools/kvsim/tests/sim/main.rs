@@ -9,6 +9,7 @@ mod harness;
 mod lasting;
 mod late_requests;
 mod membership;
+mod overload;
 mod read_snapshots;
 mod regressions;
 mod seeds;
