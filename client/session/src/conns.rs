@@ -5,10 +5,12 @@
 
 pub(crate) mod coalesce;
 pub(crate) mod diagnosis;
+pub(crate) mod query_window;
 
 use crate::call::queued_key::ShardBatch;
 use crate::conns::coalesce::Coalescer;
 use crate::conns::diagnosis::Endpoint;
+use crate::conns::query_window::QueryWindow;
 use crate::overload::CROWD_MIN;
 use crate::session::Actions;
 use crate::session::eventual::ConnClock;
@@ -67,6 +69,7 @@ pub(crate) struct Conn {
     pub requests: usize,
     /// The number of queries, eventual requests and probes in flight, which `requests` does not include.
     pub queries: usize,
+    pub query_window: QueryWindow,
     /// Whether a liveness probe is in flight.
     pub has_probe: bool,
     /// The time until which the store counts as responsive, because it has answered a probe or coordinated a request.
@@ -260,6 +263,7 @@ impl Conns {
             in_flight: Vec::new(),
             requests: 0,
             queries: 0,
+            query_window: QueryWindow::default(),
             has_probe: false,
             confirmed_until_ns: 0,
             bytes: 0,

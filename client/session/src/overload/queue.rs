@@ -126,8 +126,8 @@ impl Queue {
     fn limit_bytes(&self) -> Option<f64> {
         let burst_ns = self.timeout_ns as f64 * BURST_SHARE;
         let share_ns = self.timeout_ns as f64 * OVERLOAD_SHARE;
-        let wanted_ns = (share_ns + share_ns.min(BATCHING_NS)) * (1.0 - self.cut);
-        let overload_ns = wanted_ns.max(2.0 * self.base_ns).min(burst_ns);
+        let wanted_ns = (share_ns + share_ns.min(BATCHING_NS)).max(2.0 * self.base_ns);
+        let overload_ns = (wanted_ns * (1.0 - self.cut)).max(1.25 * self.base_ns).min(burst_ns);
         let has_lasted = self.refusals_ns.is_some_and(|(_, last_ns)| self.has_lasted_at(last_ns));
         let wait_ns = if has_lasted { overload_ns } else { burst_ns };
         // A limit that has become too low doubles with each round trip, and need not wait for the end of the period.

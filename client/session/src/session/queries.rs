@@ -17,6 +17,7 @@ use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES, QueryReply};
 use crate::conns::Conns;
+use crate::conns::query_window::WINDOW_MAX;
 use crate::error::{Cause, Error};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
@@ -25,11 +26,9 @@ use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::splitmix::SplitMix64;
 use ringkv_wire::status::Status;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use transactions::{OpenTransactions, PendingTransaction};
 
-/// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
-const CONN_WINDOW: usize = 1024;
 /// Interval at which a query that waits for a connection checks whether it may dial again.
 const RECONNECT_CHECK_NS: u64 = 20_000_000;
 /// The most queries of one such check. The others wait for later ones, so that an outage does not occupy the driver.
@@ -100,6 +99,8 @@ pub(super) struct Queries {
     last_check_ns: u64,
     /// The queries that wait for one connect among very many, by its store.
     parked: BTreeMap<StoreId, Vec<PendingQuery>>,
+    /// The queries that wait for room in the window of a store, which has others in flight.
+    held: BTreeMap<StoreId, VecDeque<PendingQuery>>,
     transactions: OpenTransactions,
 }
 
@@ -130,10 +131,18 @@ impl Queries {
         self.waiting.extend(self.parked.remove(&store).into_iter().flatten());
     }
 
+    /// Lets the next poll try up to `count` of the queries that wait for the window of `store`.
+    fn release_held(&mut self, store: StoreId, count: usize) {
+        if let Some(held) = self.held.get_mut(&store) {
+            self.waiting.extend(held.drain(..count.min(held.len())));
+        }
+    }
+
     /// Lets the next poll try all queries.
     pub fn release_all(&mut self) {
         self.release(u64::MAX);
         self.waiting.extend(std::mem::take(&mut self.parked).into_values().flatten());
+        self.waiting.extend(std::mem::take(&mut self.held).into_values().flatten());
         self.last_check_ns = 0;
     }
 
@@ -241,8 +250,15 @@ impl QueryHandler<'_> {
             let awaited = self.shards[s].awaited_store(self.conns).filter(|_| !lane.is_stale());
             return self.queries.wait_for_connection(pending, now, self.conns, awaited);
         };
-        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW && pending.wait_ms() == 0) {
-            return self.queries.wait(pending, u64::MAX);
+        let Some(conn) = self.conns.table.get(&key) else { return self.queries.wait(pending, u64::MAX) };
+        if pending.wait_ms() == 0 {
+            if !conn.query_window.has_room(now.boot_ns, pending.deadline_ns) {
+                return self.queries.held.entry(conn.store.unwrap_or_default()).or_default().push_back(pending);
+            }
+            // Eventual requests count toward the store's limit too.
+            if conn.queries >= WINDOW_MAX {
+                return self.queries.wait(pending, u64::MAX);
+            }
         }
         if lane.is_stale() {
             self.shards[s].stale_reads(lane).on_sent();
@@ -300,6 +316,7 @@ impl QueryHandler<'_> {
         (sent_ns, store): (u64, StoreId),
         cause: Cause,
     ) {
+        self.queries.release_held(store, usize::MAX);
         pending.timeouts += u32::from(cause == Cause::TimedOut);
         pending.transaction.iter_mut().for_each(|own| own.maybe_applied = true);
         self.calls.record_attempt(pending.call, 0, cause, pending.transaction.is_some());
@@ -323,6 +340,12 @@ impl QueryReplyHandler<'_> {
         else {
             return;
         };
+        if let Some(conn) = self.conns.table.get_mut(&meta.conn) {
+            conn.query_window.on_reply(now.boot_ns);
+            // The reply frees one place, and may add one. A window at its minimum may get no further reply.
+            let count = if conn.query_window.is_nearly_empty() { usize::MAX } else { 2 };
+            self.queries.release_held(conn.store.unwrap_or_default(), count);
+        }
         let call = pending.call;
         let header = meta.header;
         let lane = Lane::of_read(pending.level);

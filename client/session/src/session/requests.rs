@@ -60,6 +60,11 @@ impl RequestKind {
         }
     }
 
+    /// Returns whether the request counts in the [`QueryWindow`](crate::conns::query_window::QueryWindow).
+    fn is_short_query(&self) -> bool {
+        matches!(self, RequestKind::Query(..)) && self.wait_ms() == 0
+    }
+
     /// Returns the longest time for which the store holds the request on purpose, by this client's clock, ms.
     fn wait_ms(&self) -> u64 {
         match self {
@@ -228,6 +233,7 @@ impl Requests {
             request.bytes = body_bytes;
             conn.bytes += body_bytes;
         }
+        conn.query_window.in_flight += usize::from(request.kind.is_short_query());
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         let timeout_ms = config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
         let timeout_ms = match &request.kind {
@@ -257,6 +263,7 @@ impl Requests {
         self.timeouts.remove(&(request.deadline_ns, id));
         if let Some(conn) = conns.table.get_mut(&request.conn) {
             request.kind.window(conn).into_iter().for_each(|in_flight| *in_flight -= 1);
+            conn.query_window.in_flight -= usize::from(request.kind.is_short_query());
             conn.bytes -= request.bytes;
             conn.in_flight.swap_remove(request.place);
             if let Some(moved) = conn.in_flight.get(request.place).and_then(|&moved| self.table.get_mut(moved)) {

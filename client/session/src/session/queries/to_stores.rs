@@ -1,6 +1,7 @@
 //! Queries to given stores. A pin stays on its stores when its shard moves or splits, so the map cannot route to it.
 
-use super::{CONN_WINDOW, PendingQuery, UNREADABLE_ATTEMPTS};
+use super::{PendingQuery, UNREADABLE_ATTEMPTS};
+use crate::conns::query_window::WINDOW_MAX;
 use crate::conns::{ConnKey, ConnState};
 use crate::error::Error;
 use crate::session::discovery::Refresh;
@@ -44,7 +45,7 @@ impl QueryHandler<'_> {
     }
 
     fn send_to_store(&mut self, now: Now, pending: PendingQuery, store: StoreId, key: ConnKey) {
-        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW) {
+        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= WINDOW_MAX) {
             return self.queries.wait(pending, u64::MAX);
         }
         let attempt = self.calls.progress(pending.call, 0).map_or(0, |progress| progress.begin_attempt(store));
