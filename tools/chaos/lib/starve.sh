@@ -56,12 +56,15 @@ find_cgroups() {
 
 # create_cgroup HOST: creates the host's cgroup with the quota. Fails if this machine does not allow that.
 create_cgroup() {
-    local cgroup=$cgroup_prefix-h$1
-    mkdir "$cgroup" || return 1
-    if [ -e "$cgroup/cpu.cfs_quota_us" ]; then
-        echo "$quota_period_us" >"$cgroup/cpu.cfs_period_us" && echo "$quota_us" >"$cgroup/cpu.cfs_quota_us"
+    mkdir "$cgroup_prefix-h$1" && set_quota "$cgroup_prefix-h$1"
+}
+
+# set_quota DIRECTORY: gives a cgroup `quota_us` of CPU time in each `quota_period_us`.
+set_quota() {
+    if [ -e "$1/cpu.cfs_quota_us" ]; then
+        echo "$quota_period_us" >"$1/cpu.cfs_period_us" && echo "$quota_us" >"$1/cpu.cfs_quota_us"
     else
-        [ -e "$cgroup/cpu.max" ] && echo "$quota_us $quota_period_us" >"$cgroup/cpu.max"
+        [ -e "$1/cpu.max" ] && echo "$quota_us $quota_period_us" >"$1/cpu.max"
     fi
 }
 
