@@ -99,7 +99,9 @@ impl<M: Mode> Merge<M> {
                 (merge.insert(Box::new(new)), Some(pinned.handle()))
             }
             Merge::Strong(merge) => {
-                let map = client.map().run(options).await?;
+                let is_checked = options.admission == Admission::Checked;
+                let admission = if is_checked { Admission::Ahead } else { options.admission };
+                let map = client.map().run(Options { admission, ..options }).await?;
                 (merge.insert(Box::new(ScanMerge::new(&map, client.keyspace, spec)?)), None)
             }
         };

@@ -76,6 +76,8 @@ pub enum Admission {
     Checked,
     /// The call begins a transaction, an update or a lock. It is refused if too many calls of such operations wait.
     First,
+    /// The call gets the map for a scan. It is refused if many scans have just been.
+    Ahead,
     /// The call reads a further shard for the first page of a scan, and is refused if the first such call was.
     Beside,
     /// The call continues an operation. It counts toward the limit, and is refused only just before its timeout.

@@ -61,7 +61,7 @@ pub(crate) struct Conn {
     /// reply, it is at least 1 s.
     pub timeout_ns: u64,
     pub clock: ConnClock,
-    /// The time until which the last reading of this client's clock covers further reads.
+    /// The time until which the last reading of this client's clock covers further requests.
     pub reading_until_ns: u64,
     pub decoder: Decoder,
     /// The IDs of the requests in flight, of all kinds and in no order.

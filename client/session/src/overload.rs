@@ -25,6 +25,9 @@ const BUSY_NS: u64 = 5_000_000_000;
 /// A store is *crowded* from this number of waiting connections. One call from each may then be too many.
 pub(crate) const CROWD_MIN: u64 = 64;
 
+/// Each scan that is refused with its calls to all shards lets this many be refused earlier, which costs far less.
+const EARLY_REFUSALS: u32 = 8;
+
 /// A position in [`Overload::queues`], from 1.
 pub(crate) type QueueId = NonZeroU16;
 
@@ -67,6 +70,8 @@ pub(crate) struct Overload {
     ids: BTreeMap<(usize, Option<StoreId>), QueueId>,
     /// The refusal of the first call of the latest scan, for those [beside](Admission::Beside) it.
     scan_refusal: Option<Error>,
+    /// The number of scans to refuse before they make a call for each shard, and the time until which that holds.
+    early_refusals: (u32, u64),
     /// The refusals that no store has been told of.
     pub unreported: u64,
     pub next_report_ns: u64,
@@ -85,6 +90,7 @@ impl Overload {
             queues: Vec::new(),
             ids: BTreeMap::new(),
             scan_refusal: None,
+            early_refusals: (0, 0),
             unreported: 0,
             next_report_ns: 0,
         }
@@ -136,20 +142,39 @@ impl Overload {
     }
 
     /// Decides about a new call for the queue `id`.
-    pub fn admit(&mut self, now_ns: u64, id: QueueId, times: &CallTimes, bytes: usize) -> Result<(), Error> {
+    pub fn admit(&mut self, now_ns: u64, id: QueueId, times: &CallTimes) -> Result<(), Error> {
         match times.admission {
             Admission::Checked | Admission::First => {
                 let is_crowded = self.is_crowded(now_ns);
-                let has_room = self.queue(id).admit(now_ns, times.timeout_ns(), bytes, is_crowded);
+                let has_room = self.queue(id).admit(now_ns, times.timeout_ns(), is_crowded);
                 let refusal = (!has_room).then(|| self.refuse(now_ns, times));
                 if times.kind == Some(CallKind::Scan) {
                     self.scan_refusal.clone_from(&refusal);
+                    self.owe_early_refusals(now_ns, times, if has_room { 0 } else { EARLY_REFUSALS });
                 }
                 refusal.map_or(Ok(()), Err)
             }
             Admission::Beside => self.scan_refusal.clone().map_or(Ok(()), Err),
-            Admission::Later | Admission::Exempt => Ok(()),
+            Admission::Ahead | Admission::Later | Admission::Exempt => Ok(()),
         }
+    }
+
+    /// Adds `count` early refusals. They lapse after one period, before the queue can run dry.
+    fn owe_early_refusals(&mut self, now_ns: u64, times: &CallTimes, count: u32) {
+        if now_ns >= self.early_refusals.1 {
+            self.early_refusals = (0, now_ns + times.timeout_ns() / SLOW_DIVISOR);
+        }
+        self.early_refusals.0 = self.early_refusals.0.saturating_add(count);
+    }
+
+    /// Decides about a call for the map, which may be [ahead](Admission::Ahead) of a scan.
+    pub fn admit_ahead(&mut self, now_ns: u64, times: &CallTimes) -> Result<(), Error> {
+        let (count, until_ns) = &mut self.early_refusals;
+        if times.admission != Admission::Ahead || *count == 0 || now_ns >= *until_ns {
+            return Ok(());
+        }
+        *count -= 1;
+        Err(self.refuse(now_ns, times))
     }
 
     /// Counts a refusal, and returns its error.
@@ -211,7 +236,7 @@ impl Overload {
 /// Returns the kind in whose queue a call counts. Calls that wait on purpose, and those of operators, have none.
 fn limited_kind(times: &CallTimes) -> Option<CallKind> {
     match (times.admission, times.kind?) {
-        (Admission::Exempt, _) => None,
+        (Admission::Ahead | Admission::Exempt, _) => None,
         (_, CallKind::Scan) => Some(CallKind::Scan),
         (Admission::First, _) => Some(CallKind::Atomic),
         (_, CallKind::Watch | CallKind::LockWait | CallKind::Snapshot | CallKind::RefreshMap | CallKind::Status) => {

@@ -244,7 +244,15 @@ impl Session {
             Command::StoreQuery(call) => {
                 self.submissions().submit_query(call.query, Some(call.stores), ReadLevel::Any, times)
             }
-            Command::Map => self.map.submit_call(&mut self.calls, 0, 0, times),
+            Command::Map => match self.calls.overload.admit_ahead(now.boot_ns, &times) {
+                Ok(()) => self.map.submit_call(&mut self.calls, 0, 0, times),
+                Err(error) => {
+                    let pending = Completion::Map(Err(Error::PLACEHOLDER));
+                    let id = self.calls.open(Payload::Other, pending, 0, times, Cause::NotSent);
+                    self.calls.complete(id, Completion::Map(Err(error)));
+                    id
+                }
+            },
             Command::RefreshMap { min_epoch } => {
                 let request = self.map.refresh_for_call();
                 self.map.submit_call(&mut self.calls, request, min_epoch, times)

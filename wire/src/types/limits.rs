@@ -8,7 +8,7 @@ pub const VERSION_MIN: u16 = 12;
 /// and their layout is the same.
 pub const MAP_VERSION_MIN: u16 = 8;
 
-/// A reading of a client's clock covers the reads whose calls began up to this long after it, in ns.
+/// A reading of a client's clock covers the requests whose calls began up to this long after it, in ns.
 pub const CLOCK_READING_NS: u64 = 1_000_000;
 
 /// Number of snapshot transfers that a store runs in each direction.

@@ -79,8 +79,7 @@ pub(super) struct Queue {
     /// The part by which late calls have shortened the wait under lasting overload.
     cut: f64,
     period: Period,
-    admitted_ns: u64,
-    /// The time since which calls have been pending, and none has been served.
+    /// The time since which calls have been pending and none has been served, or since which the queue is empty.
     unserved_from_ns: u64,
     /// The first and the last of the latest refusals, each of which came within a timeout of the one before.
     refusals_ns: Option<(u64, u64)>,
@@ -97,7 +96,7 @@ impl Queue {
     }
 
     /// Returns whether a new call may join the queue.
-    pub fn admit(&mut self, now_ns: u64, timeout_ns: u64, bytes: usize, is_crowded: bool) -> bool {
+    pub fn admit(&mut self, now_ns: u64, timeout_ns: u64, is_crowded: bool) -> bool {
         self.timeout_ns = timeout_ns;
         self.refusals_ns.take_if(|(_, last_ns)| now_ns.saturating_sub(*last_ns) > timeout_ns);
         if self.is_empty() && !is_crowded && self.refusals_ns.is_none() {
@@ -106,32 +105,34 @@ impl Queue {
         }
         // Each client of a crowd has too few calls to measure the rate before the stores hold seconds of work.
         let is_stuck = is_crowded && !self.is_empty() && now_ns > self.unserved_from_ns.saturating_add(timeout_ns / 2);
-        let has_room = !is_stuck
-            && self.limit_bytes().is_none_or(|limit_bytes| {
-                if !self.is_empty() {
-                    return (self.pending_bytes as f64) < limit_bytes;
-                }
-                // A limit of half a call allows one call during half of the time.
-                let interval_ns = (self.latency_ns * bytes as f64 / limit_bytes).min(self.latency_ns + PAUSE_NS_MAX);
-                !is_crowded || now_ns.saturating_sub(self.admitted_ns) as f64 >= interval_ns
-            });
-        if has_room {
-            self.admitted_ns = now_ns;
-        } else {
+        let has_room = match self.is_empty() {
+            true => !is_crowded || now_ns.saturating_sub(self.unserved_from_ns) as f64 >= self.pause_ns(),
+            false => !is_stuck && self.limit_bytes().is_none_or(|limit| (self.pending_bytes as f64) < limit),
+        };
+        if !has_room {
             self.refusals_ns = Some((self.refusals_ns.map_or(now_ns, |(first_ns, _)| first_ns), now_ns));
         }
         has_room
     }
 
-    fn limit_bytes(&self) -> Option<f64> {
+    /// Returns the time for which a call may wait.
+    fn wait_ns(&self) -> f64 {
         let burst_ns = self.timeout_ns as f64 * BURST_SHARE;
         let share_ns = self.timeout_ns as f64 * OVERLOAD_SHARE;
         let wanted_ns = (share_ns + share_ns.min(BATCHING_NS)).max(2.0 * self.base_ns);
         let overload_ns = (wanted_ns * (1.0 - self.cut)).max(1.25 * self.base_ns).min(burst_ns);
         let has_lasted = self.refusals_ns.is_some_and(|(_, last_ns)| self.has_lasted_at(last_ns));
-        let wait_ns = if has_lasted { overload_ns } else { burst_ns };
+        if has_lasted { overload_ns } else { burst_ns }
+    }
+
+    /// Returns the pause between the calls of a client in a crowd. At twice the allowed wait, it is as long as a call.
+    fn pause_ns(&self) -> f64 {
+        (self.latency_ns * (self.latency_ns / self.wait_ns() - 1.0)).min(PAUSE_NS_MAX)
+    }
+
+    fn limit_bytes(&self) -> Option<f64> {
         // A limit that has become too low doubles with each round trip, and need not wait for the end of the period.
-        Some((self.bytes_per_ns? * wait_ns).max(self.period.served_bytes()))
+        Some((self.bytes_per_ns? * self.wait_ns()).max(self.period.served_bytes()))
     }
 
     /// Returns whether the present refusals had gone on for half a timeout at `at_ns`.
@@ -152,13 +153,15 @@ impl Queue {
     /// Removes a call. Returns whether a period has ended with so long a queue that some calls may be hopeless.
     pub fn remove(&mut self, now_ns: u64, Sample { start_ns, bytes, end, is_crowded }: Sample) -> bool {
         self.pending_bytes -= bytes;
+        if end == End::Served || self.is_empty() {
+            self.unserved_from_ns = now_ns;
+        }
         if start_ns < self.period.start_ns {
             self.period.older_bytes = self.period.older_bytes.saturating_sub(bytes);
         }
         let latency_ns = now_ns.saturating_sub(start_ns) as f64;
         match end {
             End::Served => {
-                self.unserved_from_ns = now_ns;
                 self.period.byte_ns += bytes as f64 * latency_ns;
                 self.period.byte_ns_squared += bytes as f64 * latency_ns * latency_ns;
             }

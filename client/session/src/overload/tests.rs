@@ -35,7 +35,7 @@ impl Model {
         let mut times = CallTimes { admission, ..CallTimes::new(now_ns, TIMEOUT_MS, Some(CallKind::Atomic)) };
         times.queue = self.overload.queue_for(now_ns, &times, None);
         if let Some(queue) = times.queue {
-            if self.overload.admit(now_ns, queue, &times, BYTES).is_err() {
+            if self.overload.admit(now_ns, queue, &times).is_err() {
                 return false;
             }
             self.overload.join(queue, &times, BYTES);

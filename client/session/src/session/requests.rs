@@ -221,11 +221,10 @@ impl Requests {
     ) -> Option<(u64, &'c mut Vec<u8>)> {
         let conn = conns.table.get_mut(&request.conn)?;
         request.store = conn.store.unwrap_or_default();
-        let is_read = matches!(request.kind, RequestKind::Read(_) | RequestKind::Query(..));
-        // The store needs this client's clock to notice a pause of its own, which would outdate its leases.
-        if is_read && now.boot_ns >= conn.reading_until_ns && conn.supports(Feature::ClockReadings) {
+        // This client's clock shows the store a pause of its own, which outdates its leases, and a request's wait.
+        if now.boot_ns >= conn.reading_until_ns && conn.supports(Feature::ClockReadings) {
             conns.with_output.extend(conn.out.is_empty().then_some(request.conn));
-            frame::encode(Kind::Clock, now.boot_ns, &[], &mut conn.out);
+            frame::encode(Kind::Clock, now.boot_ns.saturating_sub(conn.dialed_ns), &[], &mut conn.out);
             conn.reading_until_ns = now.boot_ns + CLOCK_READING_NS;
         }
         if let Some(in_flight) = request.kind.window(conn) {

@@ -6,6 +6,8 @@
 //!
 //! A reading was taken before it arrived, so each *anchor* bounds the client's time at the arrival from below. Any
 //! anchor from before the evidence thus bounds the age of that evidence. A delay in the network only raises the bound.
+//!
+//! The readings count from the start of the connection, so they also tell how long a request has waited unread.
 
 use ringkv_wire::limits::CLOCK_READING_NS;
 
@@ -20,16 +22,25 @@ struct Anchor {
 }
 
 /// The readings that one connection has delivered.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ClientClock {
     latest_ns: u64,
+    /// The store's boot time by which the client had taken that reading.
+    taken_by_ns: u64,
     /// Oldest first. Their distances grow with their age, so a day of readings leaves about 40.
     anchors: Vec<Anchor>,
 }
 
 impl ClientClock {
+    /// Creates the clock of a connection whose handshake has arrived by the store's boot time `opened_ns`.
+    pub fn new(opened_ns: u64) -> ClientClock {
+        ClientClock { latest_ns: 0, taken_by_ns: opened_ns, anchors: Vec::new() }
+    }
+
     /// Records the reading `client_ns`, which has arrived by the store's boot time `store_ns`.
     pub fn on_reading(&mut self, client_ns: u64, store_ns: u64) {
+        let elapsed_ns = (client_ns.saturating_sub(self.latest_ns) / 4).saturating_mul(5);
+        self.taken_by_ns = self.taken_by_ns.saturating_add(elapsed_ns).min(store_ns);
         self.latest_ns = client_ns;
         if self.anchors.last().is_some_and(|last| store_ns < last.store_ns + ANCHOR_INTERVAL_NS) {
             return;
@@ -39,6 +50,12 @@ impl ClientClock {
         if let Some(at) = self.anchors.windows(3).position(is_dense) {
             self.anchors.remove(at + 1);
         }
+    }
+
+    /// Returns the least time for which the requests after the latest reading have waited at `now_ns`, unless the
+    /// client's clock has stood still.
+    pub fn waited_ns(&self, now_ns: u64) -> u64 {
+        if self.anchors.is_empty() { 0 } else { now_ns.saturating_sub(self.taken_by_ns + 2 * CLOCK_READING_NS) }
     }
 
     /// Returns the latest boot time at which the call behind a read may have begun, had the store's clock not stood
@@ -69,7 +86,7 @@ mod tests {
 
     #[test]
     fn busy_client_vouches_for_young_and_old_evidence_with_few_anchors() {
-        let mut clock = ClientClock::default();
+        let mut clock = ClientClock::new(0);
         assert_eq!([9, 10].map(|since_ns| clock.unpaused_ns(since_ns, 10)), [u64::MAX, 10]);
         let now_ns = 3_600_000 * MS;
         (0..=now_ns).step_by(10 * MS as usize).for_each(|at_ns| clock.on_reading(at_ns + 7_000 * MS, at_ns));
@@ -80,6 +97,16 @@ mod tests {
         }
     }
 
+    #[test]
+    fn wait_of_a_request_is_known_from_the_first_reading_on() {
+        let mut clock = ClientClock::new(1_000 * MS);
+        assert_eq!(clock.waited_ns(5_000 * MS), 0);
+        clock.on_reading(400 * MS, 5_000 * MS);
+        assert_eq!(clock.waited_ns(5_000 * MS), 3_498 * MS);
+        clock.on_reading(4_400 * MS, 5_400 * MS);
+        assert_eq!(clock.waited_ns(5_400 * MS), 0);
+    }
+
     proptest! {
         #[test]
         fn no_pause_hides_age_from_a_client_that_runs(
@@ -87,7 +114,7 @@ mod tests {
             steps in prop::collection::vec((1..3_000u64, 0..500u64, any::<bool>()), 1..60),
             client_percent in 80..=125u64,
         ) {
-            let mut clock = ClientClock::default();
+            let mut clock = ClientClock::new(0);
             let mut true_ns = 1_000 * MS;
             let mut store_ns = 0;
             let mut evidence = Vec::new();

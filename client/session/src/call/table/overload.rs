@@ -36,7 +36,7 @@ impl CallTable {
         let store = state.first_key().filter(|(_, key)| !key.is_empty()).and_then(|(id, key)| store_of(id, key));
         let Some(queue) = self.overload.queue_for(now_ns, &state.times, store) else { return Ok(()) };
         if is_new {
-            self.overload.admit(now_ns, queue, &state.times, state.bytes)?;
+            self.overload.admit(now_ns, queue, &state.times)?;
         }
         self.overload.join(queue, &state.times, state.bytes);
         state.times.queue = Some(queue);

@@ -3,6 +3,9 @@
 //! The loop lag is how late an iteration starts. Raft lengthens its election timeout when the lag is high, so that an
 //! overloaded core does not start needless elections. The store keeps the largest lag and halves it on each periodic
 //! tick. A lag that is expected from announced work holds until all replicas have had the time for that work.
+//!
+//! A lag that recurs in each period counts several times. It shows a CPU quota, which a flush can overdraw, so that the
+//! node pauses for several of the quota's periods.
 
 use ringkv_wire::ids::Now;
 
@@ -10,6 +13,8 @@ use ringkv_wire::ids::Now;
 const PERIODIC_NS: u64 = 500_000_000;
 /// Cap on one lag sample, ns. A process that was suspended for seconds is not running on a slow core.
 const LOOP_LAG_MAX_NS: u64 = 300_000_000;
+/// The weight of a lag that recurs.
+const RECURRENCE_FACTOR: u64 = 3;
 
 /// The time for which each byte of a large message may block an event loop on a slow machine, ns.
 const BLOCKING_NS_PER_BYTE: u64 = 20;
@@ -26,6 +31,8 @@ pub(crate) struct LoopTiming {
     loop_lag_ns: u64,
     /// The longest lag since [`LoopTiming::take_peak_lag_ns`], without the cap.
     peak_lag_ns: u64,
+    /// The longest lags of the last and of the present period, ns.
+    period_lags_ns: [u64; 2],
     /// The time until which the lag does not decay, boot ns.
     held_until_ns: u64,
     next_periodic_ns: u64,
@@ -38,6 +45,7 @@ impl LoopTiming {
             scheduled_wake_ns: now.boot_ns,
             loop_lag_ns: 0,
             peak_lag_ns: 0,
+            period_lags_ns: [0; 2],
             held_until_ns: 0,
             next_periodic_ns: now.boot_ns + PERIODIC_NS,
         }
@@ -62,6 +70,7 @@ impl LoopTiming {
         self.iteration_start = now;
         let lag_ns = now.boot_ns.saturating_sub(due_ns);
         self.peak_lag_ns = self.peak_lag_ns.max(lag_ns);
+        self.period_lags_ns[1] = self.period_lags_ns[1].max(lag_ns);
         self.raise_lag(lag_ns.min(LOOP_LAG_MAX_NS))
     }
 
@@ -92,11 +101,14 @@ impl LoopTiming {
         Some(lag_ns)
     }
 
-    /// Halves the loop lag, unless it is held, and returns the new value, ns.
+    /// Halves the loop lag, unless it is held or recurs, and returns the new value, ns.
     pub(crate) fn decay_lag(&mut self) -> u64 {
         if self.iteration_start.boot_ns >= self.held_until_ns {
             self.loop_lag_ns /= 2;
         }
+        let [before_ns, last_ns] = self.period_lags_ns;
+        self.period_lags_ns = [last_ns, 0];
+        self.raise_lag((RECURRENCE_FACTOR * before_ns.min(last_ns)).min(LOOP_LAG_MAX_NS));
         self.loop_lag_ns
     }
 

@@ -28,7 +28,7 @@ impl EventualHandler<'_> {
         let (request, encoded_keys) = split_get(body).filter(|_| body.len() <= REQUEST_BYTES_MAX)?;
         let is_stopped = self.eventual.is_stopped || self.env.failed.is_some() || self.env.is_awaiting_reset();
         let is_backlogged = self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
-        if is_stopped || is_backlogged || request.header.deadline_ms == 0 {
+        if is_stopped || is_backlogged || self.net.is_overdue(now, reply_to.conn, &request.header) {
             return None;
         }
         let shard = request.header.shard;

@@ -112,7 +112,7 @@ impl EventualHandler<'_> {
         let status = match state.filter(|state| state.generation == header.generation) {
             _ if self.env.failed.is_some() => Status::StoreFailed,
             _ if self.env.is_awaiting_reset() => Status::Starting,
-            _ if header.deadline_ms == 0 => Status::Expired,
+            _ if self.net.is_overdue(now, reply_to.conn, &header) => Status::Expired,
             // Each client answers these by trying another owner, and then stays with that one. The fitter owner may be
             // missing from an old map, and the client would then end at an owner that cannot reach a quorum.
             Some(_) if self.should_decline(&request) => match self.env.map.shard(header.shard) {

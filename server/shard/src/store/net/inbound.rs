@@ -163,6 +163,11 @@ impl Conns {
         self.open.get(&conn).map_or(u64::MAX, |open| open.clock.unpaused_ns(since_ns, now_ns))
     }
 
+    /// Returns [`ClientClock::waited_ns`] for a request of `conn`.
+    pub(super) fn waited_ns(&self, conn: ConnId, now_ns: u64) -> u64 {
+        self.open.get(&conn).map_or(0, |open| open.clock.waited_ns(now_ns))
+    }
+
     /// Returns the buffer for encoding one reply, and counts the request as answered. Returns `None` if the connection
     /// is closed.
     pub(crate) fn reply_buffer(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {

@@ -17,7 +17,7 @@ use crate::store::net::{Net, ReplyTo};
 use crate::store::slice::{self, Budget};
 use ringkv_core::share::Tenant;
 use ringkv_wire::ids::Now;
-use ringkv_wire::msg::client::ReadRequest;
+use ringkv_wire::msg::client::{ReadRequest, RequestHeader};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum deferred input, in multiples of one iteration's budget. The excess is processed at once. Iterations then
@@ -62,6 +62,8 @@ pub(super) struct Ingress {
     paused: BTreeSet<ConnId>,
     /// The paused connections of each tenant, in the order in which they resume.
     resume_order: BTreeMap<Tenant, VecDeque<ConnId>>,
+    /// The start of the last iteration before which no input waited, boot ns.
+    caught_up_ns: u64,
 }
 
 impl Ingress {
@@ -110,7 +112,20 @@ impl Net {
         self.ingress.taken.0 = 0;
         let budget_bytes = if self.windows.is_shared() { QUANTUM_BYTES } else { env.config.limits.ingress_bytes };
         let is_idle = self.ingress.deferred.is_empty() && self.ingress.resume_order.is_empty();
+        if is_idle {
+            self.ingress.caught_up_ns = now.boot_ns;
+        }
         is_idle && self.windows.all_have_room() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes
+    }
+
+    /// Returns whether a request of `conn` has waited beyond its deadline, so that its caller has left.
+    ///
+    /// The store must have been behind for that long too, because the clock of a paused client falls back.
+    #[inline]
+    pub(crate) fn is_overdue(&self, now: Now, conn: ConnId, header: &RequestHeader) -> bool {
+        let allowed_ns = u64::from(header.deadline_ms) * 1_000_000;
+        now.boot_ns.saturating_sub(self.ingress.caught_up_ns) >= allowed_ns
+            && self.conns.waited_ns(conn, now.boot_ns) >= allowed_ns
     }
 
     /// Counts work for a client toward the slice. Replies count by themselves.

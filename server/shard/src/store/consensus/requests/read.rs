@@ -95,6 +95,9 @@ impl ReadHandler<'_> {
         (level, min_index): (ReadLevel, u64),
         store_us: u32,
     ) {
+        if self.net.is_overdue(now, read.reply_to.conn, header) {
+            return self.replies().reject(read.reply_to, Status::Expired);
+        }
         if level == ReadLevel::Any {
             read.on_locked = OnLocked::Ignore;
         }

@@ -91,7 +91,7 @@ impl WriteHandler<'_> {
         let ops = &batch.operations;
         let has_commands = batch.commands().next().is_some();
         let reply_to = if has_commands { ReplyTo { op: Operation::Command, ..reply_to } } else { reply_to };
-        if header.deadline_ms == 0 {
+        if self.net.is_overdue(now, reply_to.conn, &header) {
             return self.replies().reject_for(Some(slot), reply_to, Status::Expired);
         }
         let state = &self.shards[slot];

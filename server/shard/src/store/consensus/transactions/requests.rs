@@ -48,7 +48,7 @@ impl TransactionHandler<'_> {
         let payload = if payload.len() <= FRAME_BYTES_MAX { Bytes::copy_from_slice(&payload) } else { payload };
         let bytes = payload.len();
         let (token, transaction) = decode_request(payload).map_err(|_| Status::Malformed)?;
-        if header.deadline_ms == 0 {
+        if self.net.is_overdue(now, reply_to.conn, header) {
             return Err(Status::Expired);
         }
         // An older node could not decode the entry. The client may also have a newer map than this store.

@@ -7,6 +7,7 @@ use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
 use bytes::Bytes;
 use ringkv_core::access::{Denial, Principal, authenticate};
+use ringkv_core::client_clock::ClientClock;
 use ringkv_core::share::Tenant;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
@@ -44,7 +45,7 @@ impl NetHandler<'_> {
             has_left: false,
             opened_ns: now.boot_ns,
             received_ns: 0,
-            clock: Default::default(),
+            clock: ClientClock::new(now.boot_ns),
             decoder: Decoder::new(PARTIAL_BYTES_MAX),
             partial_bytes: 0,
             shared: SharedFrames::default(),
