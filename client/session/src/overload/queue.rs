@@ -13,6 +13,8 @@ use super::{End, SLOW_DIVISOR};
 const BURST_SHARE: f64 = 0.8;
 /// The same under lasting overload.
 const OVERLOAD_SHARE: f64 = 0.25;
+/// The cap on that share, ns. A longer queue only costs the stores memory, and lets their followers fall behind.
+const OVERLOAD_NS_MAX: f64 = 1e9;
 /// The wait that is added to that share, up to as much again, ns. A shorter queue starves the stores of batches, and
 /// does not bridge the pauses of a CPU quota.
 const BATCHING_NS: f64 = 150e6;
@@ -118,7 +120,7 @@ impl Queue {
     /// Returns the time for which a call may wait.
     fn wait_ns(&self) -> f64 {
         let burst_ns = self.timeout_ns as f64 * BURST_SHARE;
-        let share_ns = self.timeout_ns as f64 * OVERLOAD_SHARE;
+        let share_ns = (self.timeout_ns as f64 * OVERLOAD_SHARE).min(OVERLOAD_NS_MAX);
         let wanted_ns = (share_ns + share_ns.min(BATCHING_NS)).max(2.0 * self.base_ns);
         let overload_ns = (wanted_ns * (1.0 - self.cut)).max(1.25 * self.base_ns).min(burst_ns);
         let has_lasted = self.refusals_ns.is_some_and(|(_, last_ns)| self.has_lasted_at(last_ns));

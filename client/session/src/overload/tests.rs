@@ -118,3 +118,39 @@ fn operation_is_refused_only_at_its_start_and_exempt_calls_never() {
     let admitted = [Admission::First, Admission::Later, Admission::Exempt].map(|admission| model.submit(admission));
     assert_eq!(admitted, [false, true, true]);
 }
+
+#[test]
+fn client_of_a_crowd_pauses_only_while_its_calls_are_late() {
+    let mut model = Model::new(1);
+    let mut call_alone = |delay_ms| {
+        model.delay_ms = delay_ms;
+        model.overload.on_busy(model.now_ms * MS, CROWD_MIN);
+        let start_ms = model.now_ms;
+        while !model.submit(Admission::Checked) {
+            model.offer(0, 1);
+        }
+        let paused_ms = model.now_ms - start_ms;
+        model.offer(0, delay_ms + 1);
+        paused_ms
+    };
+    assert_eq!([1, 700, 1, 300, 700, 1].map(&mut call_alone), [0; 6], "calls that fit their timeout");
+    let paused_ms = [950, 950, 950, 200, 200].map(call_alone);
+    assert!(paused_ms[1..4].iter().all(|&ms| ms > 0) && paused_ms[4] == 0, "{paused_ms:?}");
+}
+
+#[test]
+fn refused_scan_lets_the_next_ones_be_refused_before_their_calls_to_the_shards() {
+    let mut overload = Overload::new(false);
+    let scan = CallTimes::new(0, TIMEOUT_MS, Some(CallKind::Scan));
+    let ahead = CallTimes { admission: Admission::Ahead, ..CallTimes::new(0, TIMEOUT_MS, None) };
+    overload.on_busy(0, CROWD_MIN);
+    let queue = overload.queue_for(0, &scan, None).unwrap();
+    overload.join(queue, &scan, BYTES);
+    let now_ns = 600 * MS;
+    assert!(overload.admit_ahead(now_ns, &ahead).is_ok());
+    assert!(overload.admit(now_ns, queue, &scan).is_err());
+    assert!(overload.admit_ahead(now_ns, &CallTimes::new(0, TIMEOUT_MS, None)).is_ok(), "another call for the map");
+    assert!(overload.admit_ahead(2 * now_ns, &ahead).is_ok(), "a later scan");
+    let refused = (0..100).filter(|_| overload.admit_ahead(now_ns, &ahead).is_err()).count();
+    assert_eq!(refused, EARLY_REFUSALS as usize);
+}

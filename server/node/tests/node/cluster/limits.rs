@@ -5,11 +5,11 @@ use super::nodes::{Cluster, ClusterSpec};
 use super::raw::{RawClient, bytes_until_close, decode_read};
 use ringkv::internal::per_key;
 use ringkv_testbed::{RawConn, TIMEOUT, eventually};
-use ringkv_wire::frame::{self, Kind};
+use ringkv_wire::frame::{self, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION};
-use ringkv_wire::msg::client::ReadResult;
+use ringkv_wire::msg::client::{ReadResult, decode_write_reply};
 use ringkv_wire::status::Status;
 use ringkv_wire::value::Value;
 use std::io::Write;
@@ -46,6 +46,32 @@ fn key_and_value_size_limits_are_enforced() {
     let length = body.len() - b"value".len() - 1 - 8;
     body[length..length + 4].copy_from_slice(&(VALUE_BYTES_MAX as u32 + 1).to_le_bytes());
     assert_eq!(raw_client.rejection(leader, Kind::Write, &body), Status::Malformed);
+}
+
+#[test]
+fn store_that_is_behind_drops_the_requests_whose_callers_have_left() {
+    const READS: usize = 20_000;
+    let cluster = one_node("");
+    let mut raw_client = RawClient::new(&cluster);
+    raw_client.put(b"key", b"value", None);
+    let count_expired = |has_reading: bool, deadline_ms: u32| {
+        let mut body = raw_client.read_body(b"key");
+        body[16..20].copy_from_slice(&deadline_ms.to_le_bytes());
+        let mut requests = Vec::new();
+        if has_reading {
+            frame::encode(Kind::Clock, 0, &[], &mut requests);
+        }
+        (1..=READS as u64).for_each(|id| frame::encode(Kind::Read, id, &body, &mut requests));
+        let mut raw = raw_client.connect(STORE).unwrap();
+        let mut stream = raw.stream.try_clone().unwrap();
+        std::thread::spawn(move || stream.write_all(&requests).unwrap());
+        let replies = std::iter::repeat_with(|| raw.receive().unwrap()).filter(|it| it.kind != Kind::Progress);
+        let status = |message: Message| decode_write_reply(message.body).unwrap()[0].0.status;
+        let refusals = replies.take(READS).filter(|message| decode_read(message.clone()).is_none());
+        refusals.map(status).filter(|&status| status == Status::Expired).count()
+    };
+    assert!(count_expired(true, 1) > 0);
+    assert_eq!([count_expired(true, 600_000), count_expired(false, 1)], [0, 0]);
 }
 
 #[test]

@@ -129,3 +129,22 @@ impl LoopTiming {
         is_due
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_lag_decays_and_a_recurring_one_counts_several_times() {
+        const MS: u64 = 1_000_000;
+        let mut now = Now::default();
+        let mut timing = LoopTiming::new(now);
+        let period = |lag_ms: u64| {
+            timing.schedule_wake(now.boot_ns);
+            now.boot_ns += lag_ms * MS;
+            timing.begin_iteration(now);
+            timing.decay_lag() / MS
+        };
+        assert_eq!([80, 0, 0, 80, 80, 80, 0].map(period), [40, 20, 10, 40, 240, 240, 120]);
+    }
+}
