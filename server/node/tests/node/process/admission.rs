@@ -14,7 +14,7 @@ const STORE: StoreId = StoreId::new(1, 0);
 #[test]
 fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connections() {
     let env = NodeEnv::new(1);
-    let mut node = Node::start_with_fd_limit(&env, 256);
+    let node = Node::start_with_fd_limit(&env, 256);
     let mut held = Vec::new();
     // Accepted and rejected clients both keep their sockets.
     eventually(|| {
