@@ -24,7 +24,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ringkv_session::{Admission, Call, GetCall, KeyspaceId};
 use std::marker::PhantomData;
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -123,7 +123,7 @@ enum Limit {
     /// See [`ringkv_session::Call::expiry_ns`].
     ExpiryNs(u64),
     /// A timeout in ms, for a request that is a part of a task.
-    Part(Option<NonZeroU64>, Admission),
+    Part(Option<NonZeroU32>, Admission),
 }
 
 impl<T, O, M> Request<'_, T, O, M> {
@@ -170,7 +170,8 @@ impl<'a, T, O: sealed::Operation, M: Mode, F> Request<'a, T, O, M, F> {
     /// Runs the request as a part of a task, with the timeout and the admission of `options`.
     pub(crate) fn run_with(mut self, options: Options) -> impl Future<Output = Result<T>> {
         if let State::New(_, limit) = &mut self.state {
-            let timeout_ms = options.timeout.and_then(|timeout| NonZeroU64::new(to_ms(timeout).max(1)));
+            let timeout_ms =
+                options.timeout.and_then(|timeout| NonZeroU32::new(to_ms(timeout).clamp(1, u32::MAX.into()) as u32));
             *limit = match options.admission {
                 Admission::Checked => Limit::Timeout(options.timeout),
                 admission => Limit::Part(timeout_ms, admission),
@@ -230,7 +231,7 @@ impl<'a, T, O: sealed::Operation, M: Mode, F> Request<'a, T, O, M, F> {
                 self.start(Call { expiry_ns, ..operation.into_call(keyspace) }, cx)
             }
             State::New(operation, Limit::Part(timeout_ms, admission)) => {
-                let timeout_ms = timeout_ms.map(NonZeroU64::get);
+                let timeout_ms = timeout_ms.map(|ms| ms.get().into());
                 self.start(Call { timeout_ms, admission, ..operation.into_call(keyspace) }, cx)
             }
             State::Invalid(error) => Poll::Ready(Err(error)),

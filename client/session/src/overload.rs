@@ -9,10 +9,11 @@ mod tests;
 
 use crate::call::Admission;
 use crate::call::table::CallTimes;
-use crate::error::Error;
+use crate::error::{Cause, Error};
 use crate::stats::calls::{CallKind, KINDS};
 use queue::{Queue, Sample};
 use ringkv_wire::ids::StoreId;
+use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
@@ -66,6 +67,8 @@ pub(crate) struct Overload {
     pub needs_shedding: bool,
     busy_until_ns: u64,
     crowded_until_ns: u64,
+    /// The time at which a failure has last delayed a call that is in no queue.
+    failed_ns: u64,
     queues: Vec<Queue>,
     ids: BTreeMap<(usize, Option<StoreId>), QueueId>,
     /// The refusal of the first call of the latest scan, for those [beside](Admission::Beside) it.
@@ -87,6 +90,7 @@ impl Overload {
             needs_shedding: false,
             busy_until_ns: 0,
             crowded_until_ns: 0,
+            failed_ns: 0,
             queues: Vec::new(),
             ids: BTreeMap::new(),
             scan_refusal: None,
@@ -118,6 +122,19 @@ impl Overload {
         }
     }
 
+    /// Records that an attempt has ended with `cause`. Refusing other calls would not help one that a failure delays.
+    pub fn on_failed_attempt(&mut self, now_ns: u64, times: &CallTimes, cause: Cause) {
+        let shows_load =
+            matches!(cause, Cause::NotSent | Cause::Replied(Status::Busy | Status::Expired | Status::Locked));
+        if shows_load || now_ns.saturating_sub(times.start_ns) <= times.timeout_ns() / SLOW_DIVISOR {
+            return;
+        }
+        match times.queue {
+            Some(id) => self.queue(id).on_failure(now_ns),
+            None => self.failed_ns = now_ns,
+        }
+    }
+
     pub fn is_crowded(&self, now_ns: u64) -> bool {
         now_ns < self.crowded_until_ns
     }
@@ -132,7 +149,7 @@ impl Overload {
         }
         let id = QueueId::new(u16::try_from(self.queues.len() + 1).ok()?)?;
         let base_ns = Some(self.fastest_ns[kind]).filter(|&ns| ns < u64::MAX).unwrap_or(0);
-        self.queues.push(Queue::new(now_ns, times.timeout_ns(), base_ns));
+        self.queues.push(Queue::new(now_ns, times.timeout_ns(), base_ns, self.failed_ns));
         self.ids.insert(key, id);
         Some(id)
     }

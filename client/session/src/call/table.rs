@@ -563,6 +563,9 @@ impl CallTable {
             progress.cause = cause;
             progress.maybe_applied |= maybe_applied;
         }
+        if let Some(state) = self.table.get(call.0) {
+            self.overload.on_failed_attempt(self.now_ns, &state.times, cause);
+        }
     }
 }
 

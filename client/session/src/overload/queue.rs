@@ -18,8 +18,8 @@ const OVERLOAD_NS_MAX: f64 = 1e9;
 /// The wait that is added to that share, up to as much again, ns. A shorter queue starves the stores of batches, and
 /// does not bridge the pauses of a CPU quota.
 const BATCHING_NS: f64 = 150e6;
-/// A call that takes this share of its timeout under lasting overload is *late*. Stalls, such as those for a flush, then
-/// add so much to the wait that the queue must be shorter.
+/// A call that takes this share of its timeout under lasting overload is *late*. Stalls, such as those for a flush,
+/// then add so much to the wait that the queue must be shorter.
 const LATE_SHARE: f64 = 0.75;
 /// The part of the wait that each period with a late call cuts, and the most that all such periods cut.
 const CUT_STEP: f64 = 0.1;
@@ -83,14 +83,16 @@ pub(super) struct Queue {
     period: Period,
     /// The time since which calls have been pending and none has been served, or since which the queue is empty.
     unserved_from_ns: u64,
+    /// The calls from before this time may have waited for a failover, so their latency shows no load.
+    sound_from_ns: u64,
     /// The first and the last of the latest refusals, each of which came within a timeout of the one before.
     refusals_ns: Option<(u64, u64)>,
 }
 
 impl Queue {
-    pub fn new(now_ns: u64, timeout_ns: u64, base_ns: u64) -> Queue {
+    pub fn new(now_ns: u64, timeout_ns: u64, base_ns: u64, sound_from_ns: u64) -> Queue {
         let period = Period { start_ns: now_ns, ..Period::default() };
-        Queue { timeout_ns, base_ns: base_ns as f64, period, ..Queue::default() }
+        Queue { timeout_ns, base_ns: base_ns as f64, period, sound_from_ns, ..Queue::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -142,6 +144,16 @@ impl Queue {
         self.refusals_ns.is_some_and(|(first_ns, _)| at_ns.saturating_sub(first_ns) >= self.timeout_ns / 2)
     }
 
+    /// Forgets the rate, which a failure distorts, unless the overload has begun before.
+    pub fn on_failure(&mut self, now_ns: u64) {
+        let is_lasting = |(_, last_ns)| self.has_lasted_at(last_ns) && now_ns.saturating_sub(last_ns) < self.timeout_ns;
+        if !self.refusals_ns.is_some_and(is_lasting) {
+            self.sound_from_ns = now_ns;
+            self.bytes_per_ns = None;
+            self.begin_period(now_ns);
+        }
+    }
+
     pub fn add(&mut self, start_ns: u64, bytes: usize) {
         if self.is_empty() {
             self.unserved_from_ns = start_ns;
@@ -163,6 +175,7 @@ impl Queue {
         }
         let latency_ns = now_ns.saturating_sub(start_ns) as f64;
         match end {
+            _ if start_ns < self.sound_from_ns => return false,
             End::Served => {
                 self.period.byte_ns += bytes as f64 * latency_ns;
                 self.period.byte_ns_squared += bytes as f64 * latency_ns * latency_ns;

@@ -125,8 +125,8 @@ impl SubmitHandler<'_> {
         call
     }
 
-    /// Checks the limits after `call` was added with `bytes` bytes. A call that is the only one of its size class passes
-    /// the memory limit, because a retry could never succeed otherwise.
+    /// Checks the limits after `call` was added with `bytes` bytes. A call that is the only one of its size class
+    /// passes the memory limit, because a retry could never succeed otherwise.
     #[inline]
     pub(super) fn check_capacity(&mut self, call: CallId, bytes: usize) -> Result<(), Error> {
         let is_large = bytes > SMALL_BYTES_MAX;

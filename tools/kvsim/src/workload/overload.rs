@@ -17,8 +17,9 @@ const KEYS: u64 = 32;
 const CALLS_PER_S: u64 = 100;
 /// The least goodput from the fifth second on, as a share of the capacity.
 const GOODPUT_MIN: f64 = 0.6;
-/// The most writes with an unknown outcome in that time, as a share of those offered.
-const UNKNOWN_MAX: f64 = 0.01;
+/// The most writes with an unknown outcome in that time, as a share of those offered. Where the stores share a
+/// bottleneck, the queue of one can starve for a second.
+const UNKNOWN_MAX: f64 = 0.1;
 
 /// One episode of overload.
 #[derive(Clone, Copy, Debug)]

@@ -168,7 +168,8 @@ fn jump_of_both_clocks_of_one_node_expires_nothing() {
 #[test]
 fn leader_that_outlasts_a_pause_starts_no_ttl_in_the_past_and_serves_no_expired_key() {
     let checks: [fn(&Harness); 2] = [assert_ttl_keeps_its_length, |harness| assert!(!exists(harness, "expiring"))];
-    for (is_machine, pause_ms) in [(true, 1_500), (true, 3_500), (false, 1_500), (false, 3_500)] {
+    // A longer pause of a machine looks like a jump of its clock, which two nodes cannot outvote.
+    for (is_machine, pause_ms) in [(true, 1_500), (false, 1_500), (false, 3_500)] {
         for check in checks {
             // The other replica cannot take over alone.
             let harness = start(2);

@@ -25,7 +25,8 @@ const ANNOUNCE_INTERVAL_NS: u64 = 200_000_000;
 
 impl NetHandler<'_> {
     /// Reports progress to the clients whose input is deferred or still arriving, or whose requests may wait for the
-    /// replication of a large one or for a slow majority. With `has_slow_request`, all clients that await a reply get a report.
+    /// replication of a large one or for a slow majority. With `has_slow_request`, all clients that await a reply
+    /// get a report.
     pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {
         if self.env.has_fault && self.is_dispensable() {
             return;

@@ -1,6 +1,6 @@
 //! Offers each kind of call at multiples of the cluster's capacity, and measures what still succeeds.
 //!
-//! The capacity is the rate of a closed loop. Each offer is an open loop with enough callers that none waits for another.
+//! The capacity is the rate of a closed loop. Each offer is an open loop with so many callers that none has to wait.
 
 use std::time::Duration;
 
