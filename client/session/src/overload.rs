@@ -112,7 +112,7 @@ impl Overload {
         }
     }
 
-    /// Records that a store works, but keeps `waiting_conns` connections waiting. Only then does a timeout show
+    /// Records that a store works, but keeps `waiting_conns` connections waiting. A timeout then shows
     /// overload, and not a failure.
     pub fn on_busy(&mut self, now_ns: u64, waiting_conns: u64) {
         self.busy_until_ns = now_ns + BUSY_NS;
@@ -229,7 +229,9 @@ impl Overload {
     #[cold]
     fn measure(&mut self, now_ns: u64, times: &CallTimes, bytes: usize, end: End) {
         let latency_ns = now_ns.saturating_sub(times.start_ns);
-        let end = if end == End::TimedOut && now_ns >= self.busy_until_ns { End::Other } else { end };
+        // A store cannot report the replies that queue in the network.
+        let is_loaded = now_ns < self.busy_until_ns || times.queue.is_some_and(|id| self.queue(id).is_refusing(now_ns));
+        let end = if end == End::TimedOut && !is_loaded { End::Other } else { end };
         let is_slow = end != End::Other && latency_ns > times.timeout_ns() / SLOW_DIVISOR;
         if is_slow && limited_kind(times).is_some() {
             self.watch(now_ns, times.timeout_ns());

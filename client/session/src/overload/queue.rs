@@ -99,10 +99,15 @@ impl Queue {
         self.pending_bytes == 0
     }
 
+    /// Returns whether the queue has refused a call within the last timeout.
+    pub fn is_refusing(&self, now_ns: u64) -> bool {
+        self.refusals_ns.is_some_and(|(_, last_ns)| now_ns.saturating_sub(last_ns) <= self.timeout_ns)
+    }
+
     /// Returns whether a new call may join the queue.
     pub fn admit(&mut self, now_ns: u64, timeout_ns: u64, is_crowded: bool) -> bool {
         self.timeout_ns = timeout_ns;
-        self.refusals_ns.take_if(|(_, last_ns)| now_ns.saturating_sub(*last_ns) > timeout_ns);
+        self.refusals_ns = self.refusals_ns.filter(|_| self.is_refusing(now_ns));
         if self.is_empty() && !is_crowded && self.refusals_ns.is_none() {
             self.bytes_per_ns = None;
             self.begin_period(now_ns);
@@ -146,8 +151,7 @@ impl Queue {
 
     /// Forgets the rate, which a failure distorts, unless the overload has begun before.
     pub fn on_failure(&mut self, now_ns: u64) {
-        let is_lasting = |(_, last_ns)| self.has_lasted_at(last_ns) && now_ns.saturating_sub(last_ns) < self.timeout_ns;
-        if !self.refusals_ns.is_some_and(is_lasting) {
+        if !(self.is_refusing(now_ns) && self.has_lasted_at(now_ns)) {
             self.sound_from_ns = now_ns;
             self.bytes_per_ns = None;
             self.begin_period(now_ns);
