@@ -1,8 +1,9 @@
 //! The limit on the pending calls of one queue.
 //!
 //! By Little's law, a new call waits for the pending bytes divided by the rate at which they are served. That rate is
-//! known only while there is a *standing queue*: calls are slow, and some outlast a whole period of measurement
-//! (Nichols and Jacobson, "Controlling Queue Delay", 2012). At any other time, the queue admits everything.
+//! measured from the start of a *standing queue*: calls are slow, and some outlast a whole period of measurement
+//! (Nichols and Jacobson, "Controlling Queue Delay", 2012). A timeout after its last refusal, the queue admits
+//! everything again.
 //!
 //! The first limit is loose, so that a burst may use most of its timeout. Refusals that go on show that the load is no
 //! burst, and the limit then keeps the wait short.
@@ -200,7 +201,7 @@ impl Queue {
         let length_ns = (now_ns - self.period.start_ns) as f64;
         let timeout_ns = self.timeout_ns as f64;
         let slow_ns = timeout_ns / SLOW_DIVISOR as f64;
-        let has_refused = self.refusals_ns.is_some_and(|(_, last_ns)| last_ns >= self.period.start_ns);
+        let has_refused = self.is_refusing(self.period.start_ns);
         self.latency_ns = if self.period.has_timeouts { timeout_ns } else { self.period.latency_ns() };
 
         let is_slow = self.period.has_timeouts || self.latency_ns > slow_ns + 2.0 * self.base_ns;
