@@ -26,6 +26,10 @@ const BUSY_NS: u64 = 5_000_000_000;
 /// A store is *crowded* from this number of waiting connections. One call from each may then be too many.
 pub(crate) const CROWD_MIN: u64 = 64;
 
+/// Refusals begin only at this number of pending calls. Fewer are slow for another reason than their number.
+const PENDING_MIN: usize = 32;
+/// The time that a request gets after a refusal, ns. It may be in a queue of the network, which no store can report.
+const PATIENCE_NS: u64 = 2_500_000_000;
 /// Each scan that is refused with its calls to all shards lets this many be refused earlier, which costs far less.
 const EARLY_REFUSALS: u32 = 8;
 
@@ -69,6 +73,9 @@ pub(crate) struct Overload {
     crowded_until_ns: u64,
     /// The time at which a failure has last delayed a call that is in no queue.
     failed_ns: u64,
+    patient_until_ns: u64,
+    /// The number of calls in all queues.
+    pending: usize,
     queues: Vec<Queue>,
     ids: BTreeMap<(usize, Option<StoreId>), QueueId>,
     /// The refusal of the first call of the latest scan, for those [beside](Admission::Beside) it.
@@ -91,6 +98,8 @@ impl Overload {
             busy_until_ns: 0,
             crowded_until_ns: 0,
             failed_ns: 0,
+            patient_until_ns: 0,
+            pending: 0,
             queues: Vec::new(),
             ids: BTreeMap::new(),
             scan_refusal: None,
@@ -107,7 +116,7 @@ impl Overload {
 
     /// Forgets the queues once the load has passed, and no pending call refers to them.
     pub fn end_watch_if_due(&mut self, now_ns: u64) {
-        if now_ns >= self.watched_until_ns && self.queues.iter().all(Queue::is_empty) {
+        if now_ns >= self.watched_until_ns && self.pending == 0 {
             *self = Overload { fastest_ns: self.fastest_ns, ..Overload::new(self.is_patient) };
         }
     }
@@ -158,12 +167,22 @@ impl Overload {
         &mut self.queues[usize::from(id.get()) - 1]
     }
 
+    fn may_refuse(&mut self, now_ns: u64, id: QueueId) -> bool {
+        self.pending >= PENDING_MIN || self.is_crowded(now_ns) || self.queue(id).is_refusing(now_ns)
+    }
+
+    /// Returns the time before which a request from `sent_ns` is not repeated, because that would add to the load.
+    pub fn patience_ns(&self, now_ns: u64, sent_ns: u64) -> u64 {
+        if now_ns < self.patient_until_ns { sent_ns + PATIENCE_NS } else { 0 }
+    }
+
     /// Decides about a new call for the queue `id`.
     pub fn admit(&mut self, now_ns: u64, id: QueueId, times: &CallTimes) -> Result<(), Error> {
         match times.admission {
             Admission::Checked | Admission::First => {
                 let is_crowded = self.is_crowded(now_ns);
-                let has_room = self.queue(id).admit(now_ns, times.timeout_ns(), is_crowded);
+                let may_refuse = self.may_refuse(now_ns, id);
+                let has_room = self.queue(id).admit(now_ns, times.timeout_ns(), is_crowded, may_refuse);
                 let refusal = (!has_room).then(|| self.refuse(now_ns, times));
                 if times.kind == Some(CallKind::Scan) {
                     self.scan_refusal.clone_from(&refusal);
@@ -197,6 +216,7 @@ impl Overload {
     /// Counts a refusal, and returns its error.
     pub fn refuse(&mut self, now_ns: u64, times: &CallTimes) -> Error {
         self.unreported += 1;
+        self.patient_until_ns = now_ns + PATIENCE_NS;
         // A store that the refusals have relieved no longer reports its crowd, which would return all at once.
         if self.is_crowded(now_ns) {
             self.crowded_until_ns = now_ns + BUSY_NS;
@@ -207,12 +227,13 @@ impl Overload {
 
     /// Adds a pending call to the queue `id`.
     pub fn join(&mut self, id: QueueId, times: &CallTimes, bytes: usize) {
+        self.pending += 1;
         self.queue(id).add(times.start_ns, bytes);
     }
 
     /// Returns whether an unsent call would time out behind the `sent_bytes` of its queue `id`.
     pub fn is_hopeless(&mut self, now_ns: u64, id: QueueId, times: &CallTimes, sent_bytes: usize) -> bool {
-        self.queue(id).is_hopeless(times.deadline_ns.saturating_sub(now_ns), sent_bytes)
+        self.may_refuse(now_ns, id) && self.queue(id).is_hopeless(times.deadline_ns.saturating_sub(now_ns), sent_bytes)
     }
 
     #[inline]
@@ -237,6 +258,7 @@ impl Overload {
             self.watch(now_ns, times.timeout_ns());
         }
         if let Some(id) = times.queue {
+            self.pending -= 1;
             let is_crowded = self.is_crowded(now_ns);
             let sample = Sample { start_ns: times.start_ns, bytes, end, is_crowded };
             self.needs_shedding |= self.queue(id).remove(now_ns, sample);

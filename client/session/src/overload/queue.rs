@@ -96,7 +96,7 @@ impl Queue {
         Queue { timeout_ns, base_ns: base_ns as f64, period, sound_from_ns, ..Queue::default() }
     }
 
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.pending_bytes == 0
     }
 
@@ -106,7 +106,7 @@ impl Queue {
     }
 
     /// Returns whether a new call may join the queue.
-    pub fn admit(&mut self, now_ns: u64, timeout_ns: u64, is_crowded: bool) -> bool {
+    pub fn admit(&mut self, now_ns: u64, timeout_ns: u64, is_crowded: bool, may_refuse: bool) -> bool {
         self.timeout_ns = timeout_ns;
         self.refusals_ns = self.refusals_ns.filter(|_| self.is_refusing(now_ns));
         if self.is_empty() && !is_crowded && self.refusals_ns.is_none() {
@@ -116,6 +116,7 @@ impl Queue {
         // Each client of a crowd has too few calls to measure the rate before the stores hold seconds of work.
         let is_stuck = is_crowded && !self.is_empty() && now_ns > self.unserved_from_ns.saturating_add(timeout_ns / 2);
         let has_room = match self.is_empty() {
+            _ if !may_refuse => true,
             true => !is_crowded || now_ns.saturating_sub(self.unserved_from_ns) as f64 >= self.pause_ns(),
             false => !is_stuck && self.limit_bytes().is_none_or(|limit| (self.pending_bytes as f64) < limit),
         };

@@ -23,10 +23,10 @@ const TRICKLE_PATIENCE_NS: u64 = 60_000_000_000;
 impl FailureHandler<'_> {
     /// Fails the requests whose attempt timeout has passed.
     ///
-    /// A request gets more time while a large reply is arriving on its connection or the store reports progress,
-    /// because a retry would only add to the transfer. If the store has sent nothing on any connection since the
-    /// request was sent, its connections are closed. All of its requests then fail over together. The same holds if
-    /// only this connection is silent, but for twice as long: a firewall or a NAT can drop a single flow.
+    /// A request gets more time while a large reply is arriving on its connection, the store reports progress, or the
+    /// session refuses calls, because a retry would only add to the load. If the store has sent nothing on any
+    /// connection since the request was sent, its connections are closed. All of its requests then fail over together.
+    /// The same holds if only this connection is silent, but for twice as long: a firewall or a NAT can drop a flow.
     pub(super) fn expire_attempts(&mut self, now: Now) {
         let attempt_ns = self.config.attempt_timeout_ms * 1_000_000;
         while let Some((id, request)) = self.requests.next_expired(now) {
@@ -34,7 +34,8 @@ impl FailureHandler<'_> {
             let sent_ns = request.sent_ns;
             let conn = self.conns.table.get(&key);
             let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
-            let reported_ns = conn.map_or(0, |conn| conn.progress_until_ns);
+            let patience_ns = self.calls.overload.patience_ns(now.boot_ns, sent_ns);
+            let reported_ns = conn.map_or(0, |conn| conn.progress_until_ns).max(patience_ns);
             let expected_bytes = request.received_bytes + (now.boot_ns - sent_ns) / TRICKLE_NS_PER_BYTE;
             let is_trickling =
                 reported_ns <= now.boot_ns && receiving.is_some_and(|it| it.received_bytes < expected_bytes);
