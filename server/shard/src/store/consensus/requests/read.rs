@@ -114,8 +114,10 @@ impl ReadHandler<'_> {
         // The store's own clock stands still while its virtual machine is paused.
         let unpaused_ns = self.net.conns.unpaused_ns(read.reply_to.conn, replica.raft.lease_start_ns(), now.boot_ns);
         let is_lease_young = replica.has_lease(Now { boot_ns: unpaused_ns, ..now });
-        // A poll only goes on from its cursor. `serve_watch` confirms one that would do more.
-        let is_poll = matches!(&read.target, ReadTarget::Query(query) if query.kind == QueryKind::Watch);
+        // A poll only goes on from its cursor. `serve_watch` confirms one that would do more. The TTLs of its
+        // events still need the present time.
+        let is_poll = matches!(&read.target, ReadTarget::Query(query) if query.kind == QueryKind::Watch)
+            && replica.raft.is_log_time_current(now);
         let may_use_lease = level != ReadLevel::ReadIndex && (is_lease_young || is_poll || level == ReadLevel::Any);
         // A follower may have shown the client a committed entry that this leader has not applied yet.
         if may_use_lease
