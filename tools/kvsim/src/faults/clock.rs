@@ -5,6 +5,7 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
+use crate::world::clock::MachineClock;
 use ringkv_core::clock::STEP_MS_MAX;
 
 /// Maximum drift within the fault model. The worst ratio of two clocks, 1.09 / 0.91, is below the lease bound of 1.25.
@@ -32,15 +33,25 @@ impl Fault {
             }
             _ if self.rng.ratio(1, 3) => {
                 let offset_ms = self.random_jump_ms();
-                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(offset_ms));
+                self.nodes().iter().for_each(|node| self.set_wall_offset(&node.clock, offset_ms));
                 self.sleep_between_ms(100, 4_000).await;
-                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(0));
+                self.nodes().iter().for_each(|node| self.set_wall_offset(&node.clock, 0));
             }
             _ => {
                 // Only one wall clock is wrong at a time, so the median of the voters' clocks stays correct.
-                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(0));
-                self.nodes()[n].clock.set_wall_offset(self.random_jump_ms());
+                self.nodes().iter().for_each(|node| self.set_wall_offset(&node.clock, 0));
+                self.set_wall_offset(&self.nodes()[n].clock, self.random_jump_ms());
             }
+        }
+    }
+
+    /// Sets a wall clock. A paused machine sees that jump and its pause as one step, and so ignores the pause too.
+    fn set_wall_offset(&self, clock: &MachineClock, offset_ms: i64) {
+        let wall_ms = || clock.now(self.cluster().exec.now_ns()).wall_ms;
+        let before_ms = wall_ms();
+        clock.set_wall_offset(offset_ms);
+        if clock.is_stopped() && wall_ms().abs_diff(before_ms) > STEP_MS_MAX {
+            self.cluster().checker.mark_clocks_wrong();
         }
     }
 

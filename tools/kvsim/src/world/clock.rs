@@ -90,9 +90,14 @@ impl MachineClock {
         self.stopped_ns.update(|stopped_ns| stopped_ns.min(at_ns));
     }
 
+    /// Returns whether the boot-time clock stands still.
+    pub fn is_stopped(&self) -> bool {
+        self.stopped_ns.get() != u64::MAX
+    }
+
     /// Lets a stopped boot-time clock run on.
     pub fn resume(&self, at_ns: u64) {
-        if self.stopped_ns.get() != u64::MAX {
+        if self.is_stopped() {
             // A real clock never shows the same time before and after a pause.
             self.jump_monotonic(at_ns, 1);
             self.stopped_ns.set(u64::MAX);
