@@ -88,6 +88,8 @@ pub(super) struct Queue {
     sound_from_ns: u64,
     /// The first and the last of the latest refusals, each of which came within a timeout of the one before.
     refusals_ns: Option<(u64, u64)>,
+    /// The timeout of the last refused call.
+    refused_timeout_ns: u64,
 }
 
 impl Queue {
@@ -100,9 +102,9 @@ impl Queue {
         self.pending_bytes == 0
     }
 
-    /// Returns whether the queue has refused a call within the last timeout.
+    /// Returns whether the queue has refused a call whose timeout has yet to pass.
     pub fn is_refusing(&self, now_ns: u64) -> bool {
-        self.refusals_ns.is_some_and(|(_, last_ns)| now_ns.saturating_sub(last_ns) <= self.timeout_ns)
+        self.refusals_ns.is_some_and(|(_, last_ns)| now_ns.saturating_sub(last_ns) <= self.refused_timeout_ns)
     }
 
     /// Returns whether a new call may join the queue.
@@ -121,6 +123,7 @@ impl Queue {
             false => !is_stuck && self.limit_bytes().is_none_or(|limit| (self.pending_bytes as f64) < limit),
         };
         if !has_room {
+            self.refused_timeout_ns = timeout_ns;
             self.refusals_ns = Some((self.refusals_ns.map_or(now_ns, |(first_ns, _)| first_ns), now_ns));
         }
         has_room
