@@ -277,5 +277,8 @@ def test_each_kind_of_error_and_each_advice_of_rust_exists():
 
     # Python has no snapshots, and a transaction raises the application's own exception.
     kinds = variants("ErrorKind") - {"SnapshotLost", "Application"}
-    assert {getattr(ringkv, f"{kind}Error") for kind in kinds} == {ringkv.OverloadedError, *ringkv.Error.__subclasses__()}
+    assert {getattr(ringkv, f"{kind}Error") for kind in kinds} == {
+        ringkv.OverloadedError,
+        *ringkv.Error.__subclasses__(),
+    }
     assert variants("Advice") == {advice.value for advice in ringkv.Advice}

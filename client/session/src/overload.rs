@@ -135,7 +135,8 @@ impl Overload {
     pub fn on_failed_attempt(&mut self, now_ns: u64, times: &CallTimes, cause: Cause) {
         let shows_load =
             matches!(cause, Cause::NotSent | Cause::Replied(Status::Busy | Status::Expired | Status::Locked));
-        if shows_load || now_ns.saturating_sub(times.start_ns) <= times.timeout_ns() / SLOW_DIVISOR {
+        let is_prompt = now_ns.saturating_sub(times.start_ns) <= times.timeout_ns() / SLOW_DIVISOR;
+        if shows_load || (is_prompt && cause != Cause::TimedOut) {
             return;
         }
         match times.queue {

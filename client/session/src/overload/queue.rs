@@ -209,7 +209,9 @@ impl Queue {
         self.latency_ns = if self.period.has_timeouts { timeout_ns } else { self.period.latency_ns() };
 
         let is_slow = self.period.has_timeouts || self.latency_ns > slow_ns + 2.0 * self.base_ns;
-        let is_standing = is_slow && (self.period.older_bytes > 0 || is_crowded);
+        // The first replies after a failover come before the calls flow at their full rate.
+        let has_settled = self.sound_from_ns == 0 || now_ns >= self.sound_from_ns.saturating_add(self.timeout_ns / 2);
+        let is_standing = is_slow && has_settled && (self.period.older_bytes > 0 || is_crowded);
         let measured = self.period.served_bytes() / length_ns;
         let weight = (2.0 * length_ns / timeout_ns).min(0.5);
         self.bytes_per_ns = match self.bytes_per_ns {
