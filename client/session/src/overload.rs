@@ -3,6 +3,7 @@
 //! The calls of one kind to one store form a [`Queue`], wherever they wait: in the client, the network or the store.
 //! The session keeps queues only for a while after a slow call, so a fast call costs two comparisons.
 
+pub(crate) mod key_window;
 mod queue;
 #[cfg(test)]
 mod tests;

@@ -52,6 +52,11 @@ impl Coalescer {
         self.in_flight_keys
     }
 
+    /// Returns the round trip without load, or `u64::MAX` before the first reply.
+    pub fn idle_round_trip_ns(&self) -> u64 {
+        self.idle_round_trip_ns
+    }
+
     /// Returns whether a read has recently waited long in the store, as it does for a busy disk.
     pub fn is_store_slow(&self, now_ns: u64) -> bool {
         now_ns < self.slow_until_ns

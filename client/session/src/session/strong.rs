@@ -23,6 +23,7 @@ use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::CallTable;
 use crate::conns::ConnKey;
 use crate::group::{SeenIndex, SessionGroup};
+use crate::overload::key_window::KeyWindow;
 use crate::stats::SessionStats;
 use locked::LockedKeys;
 use parked::Parked;
@@ -48,6 +49,7 @@ pub(crate) struct KeyQueue {
     pub in_flight: usize,
     /// Size of the write requests in flight. Always 0 for reads.
     in_flight_bytes: usize,
+    key_window: KeyWindow,
     /// The last queued commit of a turn. The requests in flight may be waiting for that turn, so their number does not
     /// hold back the queue.
     turn_commit: Option<CallId>,
@@ -60,6 +62,7 @@ impl KeyQueue {
     pub fn on_finished(&mut self, part: &ShardBatch) {
         self.in_flight -= 1;
         self.in_flight_bytes -= part.write_bytes;
+        self.key_window.on_finished(part.items.len());
     }
 
     /// Returns the time at which the backoff of the queued keys ends, or `u64::MAX` if there is none.

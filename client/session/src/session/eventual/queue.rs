@@ -8,6 +8,7 @@ use super::attempts::{FirstAttempt, Subject};
 use super::owners::Tried;
 use crate::call::CallId;
 use crate::call::eventual::{EventualCall, EventualOp};
+use crate::overload::key_window::KeyWindow;
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
@@ -169,6 +170,7 @@ pub(super) struct Queue {
     pub ops: VecDeque<QueuedOp>,
     pub in_flight: usize,
     in_flight_bytes: usize,
+    pub key_window: KeyWindow,
     /// The size per key of the last reply to gets. A get counts with that size in its batch and in the window.
     pub reply_bytes_per_key: usize,
     /// The keys of the updates in flight.
@@ -198,11 +200,12 @@ impl Queue {
     }
 
     /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request.
-    pub fn take_batch(&mut self, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
+    pub fn take_batch(&mut self, now_ns: u64, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
         if !self.ops.iter().take(OVERTAKEN_MAX).any(|op| is_ready(op.settings.kind)) {
             return Vec::new();
         }
-        let mut batch = Vec::<QueuedOp>::with_capacity(BATCH_OPS_MAX.min(self.ops.len()));
+        let ops_max = BATCH_OPS_MAX.min(self.key_window.room(now_ns));
+        let mut batch = Vec::<QueuedOp>::with_capacity(ops_max.min(self.ops.len()));
         let mut bytes = 0;
         let mut overtaken_keys = None::<KeySet>;
         let mut overtaken = Vec::new();
@@ -223,7 +226,7 @@ impl Queue {
             let reply_bytes = if op.settings.kind == OpKind::Get { self.reply_bytes_per_key } else { 0 };
             let op_bytes = op.bytes.max(reply_bytes);
             bytes += op_bytes;
-            if !batch.is_empty() && (batch.len() == BATCH_OPS_MAX || bytes > BATCH_BYTES_MAX) {
+            if !batch.is_empty() && (batch.len() == ops_max || bytes > BATCH_BYTES_MAX) {
                 break;
             }
             batch.extend(self.ops.pop_front().map(|op| QueuedOp { bytes: op_bytes, ..op }));
@@ -232,9 +235,10 @@ impl Queue {
         batch
     }
 
-    /// Records that a request with `ops` is in flight.
-    pub fn on_sent(&mut self, ops: &[QueuedOp]) {
+    /// Records that a request with `ops` is in flight. `timeout_ns` is that of the last one's call.
+    pub fn on_sent(&mut self, ops: &[QueuedOp], timeout_ns: u64) {
         self.in_flight += 1;
+        self.key_window.on_sent(ops.len(), timeout_ns);
         for op in ops {
             self.in_flight_bytes += op.bytes;
             self.updating.set(op, true);
@@ -244,6 +248,7 @@ impl Queue {
     /// Records that the request with `ops` has ended. No other request in flight shares a bit with it.
     pub fn on_finished(&mut self, ops: &[QueuedOp]) {
         self.in_flight -= 1;
+        self.key_window.on_finished(ops.len());
         for op in ops {
             self.in_flight_bytes -= op.bytes;
             self.updating.set(op, false);

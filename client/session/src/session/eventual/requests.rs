@@ -123,7 +123,7 @@ impl EventualBatchHandler<'_> {
         let is_confirmed = now.boot_ns < conn.confirmed_until_ns;
         let mut wake_ns = u64::MAX;
         let mut needs_probe = false;
-        let ops = queue.take_batch(|kind| {
+        let ops = queue.take_batch(now.boot_ns, |kind| {
             let ready_ns = ready_ns[kind as usize];
             let is_unsafe = matches!(kind, OpKind::Increment | OpKind::Scan) && !is_confirmed;
             needs_probe |= is_unsafe;
@@ -151,6 +151,7 @@ impl EventualBatchHandler<'_> {
         let generation = self.map.current.as_ref()?.shard(id.0)?.generation;
         let mut latest_ns = 0;
         let mut queued_ns = 0;
+        let mut timeout_ns = 0;
         let mut attempt = 0;
         // On this route, an owner that declines gets no second attempt.
         let mut declines = if let Route::Except(tried, _) = &id.1 { tried.len() as u8 } else { 0 };
@@ -160,6 +161,7 @@ impl EventualBatchHandler<'_> {
             let earlier_attempts = progress.begin_attempt(store);
             self.stats.retries += u64::from(earlier_attempts > 0);
             latest_ns = latest_ns.max(times.deadline_ns);
+            timeout_ns = times.timeout_ns();
             attempt = attempt.max(earlier_attempts);
             declines = op.declines.max(declines);
             queued_ns += now.boot_ns - times.start_ns;
@@ -203,7 +205,7 @@ impl EventualBatchHandler<'_> {
         let borrow = |op: &QueuedOp| self.calls.key_and_update(op.call).unwrap_or_default();
         let request = request::Request { header, keyspace, quorum, is_strict, operations, attempts };
         request.encode_with(ops.iter().map(borrow), &mut body);
-        queue.on_sent(&ops);
+        queue.on_sent(&ops, timeout_ns);
         let may_be_declined = declines == 0 && !matches!(settings.kind, OpKind::Scan | OpKind::Inspect);
         let batch =
             EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms, salt, expiry_ns, may_be_declined };

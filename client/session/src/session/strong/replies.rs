@@ -192,12 +192,16 @@ impl ReplyHandler<'_> {
         check_count(header, results, parts[at].items.len())?;
         let part = parts.remove(at).ok_or_else(unknown_shard)?;
         let last = parts.is_empty();
-        self.shards[part.shard].key_queue(part.lane).on_finished(&part);
+        let key_queue = self.shards[part.shard].key_queue(part.lane);
+        key_queue.on_finished(&part);
         if let Some(conn) = self.conns.table.get_mut(conn) {
             let coalescer = if part.lane == Lane::Write { &mut conn.writes } else { &mut conn.reads };
             coalescer.on_finished(id, part.items.len());
             if last {
                 coalescer.measure(now.boot_ns, *sent_ns, header, other_requests);
+            }
+            if header.status == Status::Ok {
+                key_queue.key_window.on_served(now.boot_ns, *sent_ns, coalescer.idle_round_trip_ns(), part.items.len());
             }
         }
         if last {

@@ -189,7 +189,8 @@ impl BatchHandler<'_> {
         let shard = &mut self.shards.states[s];
         let batch = &mut conn.read_batch;
         let fitting_keys = REQUEST_BYTES_MAX.checked_div(shard.large_value_bytes).unwrap_or(usize::MAX).max(1);
-        let max_keys = fitting_keys.min(limits::OPERATIONS_MAX - batch.keys);
+        let room = shard.key_queue(lane).key_window.room(now.boot_ns);
+        let max_keys = fitting_keys.min(room).min(limits::OPERATIONS_MAX - batch.keys);
         let target = shard.target_of(lane);
         let queue = &mut shard.key_queue(lane).queue;
         self.calls.prefetch(queue.iter().take(max_keys));
@@ -197,6 +198,7 @@ impl BatchHandler<'_> {
         let mut latest_ns = 0;
         let mut queued_ns = 0;
         let mut attempt = 0;
+        let mut timeout_ns = 0;
         let mut level = None;
         let mut part = ReadPartWriter::begin(&mut batch.body);
         while let Some(mut item) = queue.pop_front() {
@@ -210,6 +212,7 @@ impl BatchHandler<'_> {
             }
             level = Some(read.level);
             latest_ns = read.times.deadline_ns.max(latest_ns);
+            timeout_ns = read.times.timeout_ns();
             queued_ns += now.boot_ns - read.times.start_ns;
             item.attempts = read.progress.begin_attempt(target);
             self.stats.retries += u64::from(item.attempts > u16::from(lane == Lane::Uncached));
@@ -231,6 +234,7 @@ impl BatchHandler<'_> {
         batch.keys += keys;
         batch.parts.push_back(ShardBatch { shard: s, lane, items, queued_ns, write_bytes: 0 });
         shard.key_queue(lane).in_flight += 1;
+        shard.key_queue(lane).key_window.on_sent(keys, timeout_ns);
         if lane.is_stale() {
             shard.stale_reads(lane).on_sent();
         }
@@ -271,10 +275,14 @@ impl BatchHandler<'_> {
         let shard = &mut self.shards.states[s];
         let target = shard.target;
         let expiry_ms = shard.first_expiry_ms(now, self.shards.doubts_wall_clock);
+        // The requests in flight may be waiting for a turn whose commit is queued.
+        let room =
+            if shard.writes.turn_commit.is_some() { usize::MAX } else { shard.writes.key_window.room(now.boot_ns) };
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
         let mut latest_ns = 0;
         let mut queued_ns = 0;
+        let mut timeout_ns = 0;
         let mut bytes = 0;
         let mut weight = Weight::default();
         self.calls.prefetch(queue.iter().take(limits::OPERATIONS_MAX));
@@ -297,6 +305,7 @@ impl BatchHandler<'_> {
             }
             [op.key.first(), op.value.first()].into_iter().for_each(prefetch);
             latest_ns = latest_ns.max(times.deadline_ns);
+            timeout_ns = times.timeout_ns();
             queued_ns += now.boot_ns - times.start_ns;
             item.attempts = progress.begin_attempt(target);
             self.stats.retries += u64::from(item.attempts > 0);
@@ -306,9 +315,12 @@ impl BatchHandler<'_> {
                 op.expiry_ms = expiry_ms.min(shard.clock.latest_expiry_ms(&times));
             }
             items.push(item);
-            if is_turn_commit {
+            if is_turn_commit || items.len() == room {
                 break;
             }
+        }
+        if !items.is_empty() {
+            shard.writes.key_window.on_sent(items.len(), timeout_ns);
         }
         shard.writes.shrink();
         (items, latest_ns, queued_ns)
