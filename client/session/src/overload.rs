@@ -29,7 +29,7 @@ pub(crate) const CROWD_MIN: u64 = 64;
 
 /// Refusals begin only at this number of pending calls. Fewer are slow for another reason than their number.
 const PENDING_MIN: usize = 32;
-/// The time that a request gets after a refusal, ns. It may be in a queue of the network, which no store can report.
+/// The time that a request gets after a refusal or a slow reply, ns. It may be in a queue of the network.
 const PATIENCE_NS: u64 = 2_500_000_000;
 /// Each scan that is refused with its calls to all shards lets this many be refused earlier, which costs far less.
 const EARLY_REFUSALS: u32 = 8;
@@ -129,6 +129,14 @@ impl Overload {
         if waiting_conns >= CROWD_MIN {
             self.crowded_until_ns = now_ns + BUSY_NS;
             self.watch(now_ns, 0);
+        }
+    }
+
+    /// Records a slow reply beside `pending` calls. If those are many, they queue in the network, which no store reports.
+    pub fn on_slow_reply(&mut self, now_ns: u64, pending: usize) {
+        if pending >= PENDING_MIN {
+            self.on_busy(now_ns, 0);
+            self.patient_until_ns = now_ns + PATIENCE_NS;
         }
     }
 
@@ -252,9 +260,7 @@ impl Overload {
     #[cold]
     fn measure(&mut self, now_ns: u64, times: &CallTimes, bytes: usize, end: End) {
         let latency_ns = now_ns.saturating_sub(times.start_ns);
-        // A store cannot report the replies that queue in the network.
-        let is_loaded = now_ns < self.busy_until_ns || times.queue.is_some_and(|id| self.queue(id).is_refusing(now_ns));
-        let end = if end == End::TimedOut && !is_loaded { End::Other } else { end };
+        let end = if end == End::TimedOut && now_ns >= self.busy_until_ns { End::Other } else { end };
         let is_slow = end != End::Other && latency_ns > times.timeout_ns() / SLOW_DIVISOR;
         if is_slow && limited_kind(times).is_some() {
             self.watch(now_ns, times.timeout_ns());

@@ -14,6 +14,11 @@ impl<T> Slab<T> {
         Slab { slots: Vec::new(), free: Vec::new() }
     }
 
+    /// Returns the number of slots that are not free.
+    pub fn used(&self) -> usize {
+        self.slots.len() - self.free.len()
+    }
+
     /// Stores a value and returns its ID, which is never 0.
     pub fn insert(&mut self, value: T) -> u64 {
         self.insert_with(|| value)

@@ -45,10 +45,13 @@ impl KeyWindow {
         self.in_flight -= keys;
     }
 
-    /// Records that a store has served `keys`. `idle_ns` is the round trip of its connection without load.
+    /// Records that a store has served `keys`, and returns whether that was slow. `idle_ns` is the round trip of its
+    /// connection without load.
     #[inline]
-    pub fn on_served(&mut self, now_ns: u64, sent_ns: u64, idle_ns: u64, keys: usize) {
-        if now_ns.saturating_sub(sent_ns) > idle_ns.saturating_mul(2).saturating_add(self.horizon_ns / SLOW_DIVISOR) {
+    pub fn on_served(&mut self, now_ns: u64, sent_ns: u64, idle_ns: u64, keys: usize) -> bool {
+        let slow_ns = idle_ns.saturating_mul(2).saturating_add(self.horizon_ns / SLOW_DIVISOR);
+        let is_slow = now_ns.saturating_sub(sent_ns) > slow_ns;
+        if is_slow {
             self.limited_until_ns = now_ns.saturating_add(self.horizon_ns);
         }
         if now_ns < self.limited_until_ns {
@@ -57,6 +60,7 @@ impl KeyWindow {
             self.replies = VecDeque::new();
             self.answered = 0;
         }
+        is_slow
     }
 
     #[cold]

@@ -43,6 +43,12 @@ impl CallTable {
         Ok(())
     }
 
+    /// Records that a store has served a request slowly.
+    #[cold]
+    pub fn on_slow_reply(&mut self, now_ns: u64) {
+        self.overload.on_slow_reply(now_ns, self.table.used());
+    }
+
     /// Refuses the unsent calls that would only time out, with an unknown outcome. Returns whether there were any.
     pub fn shed(&mut self) -> bool {
         let mut sent_bytes: BTreeMap<QueueId, usize> = BTreeMap::new();

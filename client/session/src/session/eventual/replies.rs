@@ -173,8 +173,10 @@ impl EventualReplyHandler<'_> {
         if let Some(conn) = self.conns.table.get_mut(&conn) {
             let coalescer = if batch.is_write() { &mut conn.writes } else { &mut conn.reads };
             coalescer.measure(now.boot_ns, sent_ns, &reply.header, self.requests.count());
-            if let Some(queue) = self.eventual.queues.get_mut(&batch.queue).filter(|_| served > 0) {
-                queue.key_window.on_served(now.boot_ns, sent_ns, coalescer.idle_round_trip_ns(), served);
+            if let Some(queue) = self.eventual.queues.get_mut(&batch.queue).filter(|_| served > 0)
+                && queue.key_window.on_served(now.boot_ns, sent_ns, coalescer.idle_round_trip_ns(), served)
+            {
+                self.calls.on_slow_reply(now.boot_ns);
             }
         }
         self.map.observe_epoch(reply.header.epoch, conn);

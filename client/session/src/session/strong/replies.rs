@@ -200,8 +200,11 @@ impl ReplyHandler<'_> {
             if last {
                 coalescer.measure(now.boot_ns, *sent_ns, header, other_requests);
             }
-            if header.status == Status::Ok {
-                key_queue.key_window.on_served(now.boot_ns, *sent_ns, coalescer.idle_round_trip_ns(), part.items.len());
+            let idle_ns = coalescer.idle_round_trip_ns();
+            if header.status == Status::Ok
+                && key_queue.key_window.on_served(now.boot_ns, *sent_ns, idle_ns, part.items.len())
+            {
+                self.calls.on_slow_reply(now.boot_ns);
             }
         }
         if last {
