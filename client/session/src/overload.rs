@@ -29,6 +29,8 @@ pub(crate) const CROWD_MIN: u64 = 64;
 
 /// Refusals begin only at this number of pending calls. Fewer are slow for another reason than their number.
 const PENDING_MIN: usize = 32;
+/// The same for the calls of one queue.
+const QUEUE_CALLS_MIN: usize = 8;
 /// The time that a request gets after a refusal or a slow reply, ns. It may be in a queue of the network.
 const PATIENCE_NS: u64 = 2_500_000_000;
 /// Each scan that is refused with its calls to all shards lets this many be refused earlier, which costs far less.
@@ -74,7 +76,8 @@ pub(crate) struct Overload {
     crowded_until_ns: u64,
     /// The time at which a failure has last delayed a call that is in no queue.
     failed_ns: u64,
-    patient_until_ns: u64,
+    /// The time until which a refusal or a slow reply makes the session careful with its requests.
+    pub overloaded_until_ns: u64,
     /// The number of calls in all queues.
     pending: usize,
     queues: Vec<Queue>,
@@ -99,7 +102,7 @@ impl Overload {
             busy_until_ns: 0,
             crowded_until_ns: 0,
             failed_ns: 0,
-            patient_until_ns: 0,
+            overloaded_until_ns: 0,
             pending: 0,
             queues: Vec::new(),
             ids: BTreeMap::new(),
@@ -136,7 +139,7 @@ impl Overload {
     pub fn on_slow_reply(&mut self, now_ns: u64, pending: usize) {
         if pending >= PENDING_MIN {
             self.on_busy(now_ns, 0);
-            self.patient_until_ns = now_ns + PATIENCE_NS;
+            self.overloaded_until_ns = now_ns + PATIENCE_NS;
         }
     }
 
@@ -178,12 +181,13 @@ impl Overload {
     }
 
     fn may_refuse(&mut self, now_ns: u64, id: QueueId) -> bool {
-        self.pending >= PENDING_MIN || self.is_crowded(now_ns) || self.queue(id).is_refusing(now_ns)
+        let are_many = self.pending >= PENDING_MIN && self.queue(id).pending_calls >= QUEUE_CALLS_MIN;
+        are_many || self.is_crowded(now_ns) || self.queue(id).is_refusing(now_ns)
     }
 
     /// Returns the time before which a request from `sent_ns` is not repeated, because that would add to the load.
     pub fn patience_ns(&self, now_ns: u64, sent_ns: u64) -> u64 {
-        if now_ns < self.patient_until_ns { sent_ns + PATIENCE_NS } else { 0 }
+        if now_ns < self.overloaded_until_ns { sent_ns + PATIENCE_NS } else { 0 }
     }
 
     /// Decides about a new call for the queue `id`.
@@ -226,7 +230,7 @@ impl Overload {
     /// Counts a refusal, and returns its error.
     pub fn refuse(&mut self, now_ns: u64, times: &CallTimes) -> Error {
         self.unreported += 1;
-        self.patient_until_ns = now_ns + PATIENCE_NS;
+        self.overloaded_until_ns = now_ns + PATIENCE_NS;
         // A store that the refusals have relieved no longer reports its crowd, which would return all at once.
         if self.is_crowded(now_ns) {
             self.crowded_until_ns = now_ns + BUSY_NS;

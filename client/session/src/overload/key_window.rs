@@ -24,8 +24,11 @@ pub(crate) struct KeyWindow {
 
 impl KeyWindow {
     /// Returns the most keys for the next request. No more are in flight than the horizon has seen answered.
+    ///
+    /// The limit also holds while the session is overloaded, because its shards may share the bottleneck.
     #[inline]
-    pub fn room(&mut self, now_ns: u64) -> usize {
+    pub fn room(&mut self, now_ns: u64, overloaded_until_ns: u64) -> usize {
+        self.limited_until_ns = self.limited_until_ns.max(overloaded_until_ns);
         if now_ns >= self.limited_until_ns {
             return usize::MAX;
         }
@@ -52,7 +55,7 @@ impl KeyWindow {
         let slow_ns = idle_ns.saturating_mul(2).saturating_add(self.horizon_ns / SLOW_DIVISOR);
         let is_slow = now_ns.saturating_sub(sent_ns) > slow_ns;
         if is_slow {
-            self.limited_until_ns = now_ns.saturating_add(self.horizon_ns);
+            self.limited_until_ns = self.limited_until_ns.max(now_ns.saturating_add(self.horizon_ns));
         }
         if now_ns < self.limited_until_ns {
             self.record(now_ns, keys);
@@ -91,11 +94,11 @@ mod tests {
             window.on_sent(keys, 1_600);
             window.on_finished(keys);
             window.on_served(now_ns, sent_ns, 50, keys);
-            window.room(now_ns)
+            window.room(now_ns, 0)
         };
         assert_eq!(exchange(5, 0, 200), usize::MAX, "a distant store");
         assert_eq!([exchange(10, 200, 500), exchange(11, 500, 600), exchange(22, 600, 1_350)], [11, 22, 34]);
         window.on_sent(40, 1_600);
-        assert_eq!([window.room(1_350), window.room(2_150)], [1, usize::MAX]);
+        assert_eq!([window.room(1_350, 0), window.room(2_150, 0), window.room(2_150, 3_000)], [1, usize::MAX, 1]);
     }
 }

@@ -70,6 +70,7 @@ impl Period {
 /// Points in time are in boot ns.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
+    pub pending_calls: usize,
     pending_bytes: usize,
     /// The timeout of the latest call that could be refused.
     timeout_ns: u64,
@@ -167,6 +168,7 @@ impl Queue {
         if self.is_empty() {
             self.unserved_from_ns = start_ns;
         }
+        self.pending_calls += 1;
         self.pending_bytes += bytes;
         if start_ns < self.period.start_ns {
             self.period.older_bytes += bytes;
@@ -175,6 +177,7 @@ impl Queue {
 
     /// Removes a call. Returns whether a period has ended with so long a queue that some calls may be hopeless.
     pub fn remove(&mut self, now_ns: u64, Sample { start_ns, bytes, end, is_crowded }: Sample) -> bool {
+        self.pending_calls -= 1;
         self.pending_bytes -= bytes;
         if end == End::Served || self.is_empty() {
             self.unserved_from_ns = now_ns;

@@ -199,12 +199,13 @@ impl Queue {
         !self.ops.is_empty() && self.in_flight < WINDOW_REQUESTS && self.in_flight_bytes <= WINDOW_BYTES
     }
 
-    /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request.
-    pub fn take_batch(&mut self, now_ns: u64, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
+    /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request, up to
+    /// `room` in all.
+    pub fn take_batch(&mut self, room: usize, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
         if !self.ops.iter().take(OVERTAKEN_MAX).any(|op| is_ready(op.settings.kind)) {
             return Vec::new();
         }
-        let ops_max = BATCH_OPS_MAX.min(self.key_window.room(now_ns));
+        let ops_max = BATCH_OPS_MAX.min(room);
         let mut batch = Vec::<QueuedOp>::with_capacity(ops_max.min(self.ops.len()));
         let mut bytes = 0;
         let mut overtaken_keys = None::<KeySet>;

@@ -123,7 +123,8 @@ impl EventualBatchHandler<'_> {
         let is_confirmed = now.boot_ns < conn.confirmed_until_ns;
         let mut wake_ns = u64::MAX;
         let mut needs_probe = false;
-        let ops = queue.take_batch(now.boot_ns, |kind| {
+        let room = queue.key_window.room(now.boot_ns, self.calls.overload.overloaded_until_ns);
+        let ops = queue.take_batch(room, |kind| {
             let ready_ns = ready_ns[kind as usize];
             let is_unsafe = matches!(kind, OpKind::Increment | OpKind::Scan) && !is_confirmed;
             needs_probe |= is_unsafe;

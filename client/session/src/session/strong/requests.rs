@@ -189,7 +189,7 @@ impl BatchHandler<'_> {
         let shard = &mut self.shards.states[s];
         let batch = &mut conn.read_batch;
         let fitting_keys = REQUEST_BYTES_MAX.checked_div(shard.large_value_bytes).unwrap_or(usize::MAX).max(1);
-        let room = shard.key_queue(lane).key_window.room(now.boot_ns);
+        let room = shard.key_queue(lane).key_window.room(now.boot_ns, self.calls.overload.overloaded_until_ns);
         let max_keys = fitting_keys.min(room).min(limits::OPERATIONS_MAX - batch.keys);
         let target = shard.target_of(lane);
         let queue = &mut shard.key_queue(lane).queue;
@@ -276,8 +276,11 @@ impl BatchHandler<'_> {
         let target = shard.target;
         let expiry_ms = shard.first_expiry_ms(now, self.shards.doubts_wall_clock);
         // The requests in flight may be waiting for a turn whose commit is queued.
-        let room =
-            if shard.writes.turn_commit.is_some() { usize::MAX } else { shard.writes.key_window.room(now.boot_ns) };
+        let room = if shard.writes.turn_commit.is_some() {
+            usize::MAX
+        } else {
+            shard.writes.key_window.room(now.boot_ns, self.calls.overload.overloaded_until_ns)
+        };
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
         let mut latest_ns = 0;
