@@ -4,8 +4,8 @@
 //! overloaded core does not start needless elections. The store keeps the largest lag and halves it on each periodic
 //! tick. A lag that is expected from announced work holds until all replicas have had the time for that work.
 //!
-//! A lag that recurs in each period counts several times. It shows a CPU quota, which a flush can overdraw, so that the
-//! node pauses for several of the quota's periods.
+//! A lag that recurs in each period counts several times, and decays slowly. It shows a CPU quota, which a flush can
+//! overdraw, so that the node pauses for several of the quota's periods. Compactions go on after the load has ended.
 
 use ringkv_wire::ids::Now;
 
@@ -15,6 +15,8 @@ const PERIODIC_NS: u64 = 500_000_000;
 const LOOP_LAG_MAX_NS: u64 = 300_000_000;
 /// The weight of a lag that recurs.
 const RECURRENCE_FACTOR: u64 = 3;
+/// Such a lag loses this part of itself in each period, and so halves in about 11 s.
+const RECURRENCE_DECAY: u64 = 32;
 
 /// The time for which each byte of a large message may block an event loop on a slow machine, ns.
 const BLOCKING_NS_PER_BYTE: u64 = 20;
@@ -33,6 +35,8 @@ pub(crate) struct LoopTiming {
     peak_lag_ns: u64,
     /// The longest lags of the last and of the present period, ns.
     period_lags_ns: [u64; 2],
+    /// The decaying maximum of the weighted lag that has recurred, ns.
+    recurring_ns: u64,
     /// The time until which the lag does not decay, boot ns.
     held_until_ns: u64,
     next_periodic_ns: u64,
@@ -46,6 +50,7 @@ impl LoopTiming {
             loop_lag_ns: 0,
             peak_lag_ns: 0,
             period_lags_ns: [0; 2],
+            recurring_ns: 0,
             held_until_ns: 0,
             next_periodic_ns: now.boot_ns + PERIODIC_NS,
         }
@@ -108,7 +113,9 @@ impl LoopTiming {
         }
         let [before_ns, last_ns] = self.period_lags_ns;
         self.period_lags_ns = [last_ns, 0];
-        self.raise_lag((RECURRENCE_FACTOR * before_ns.min(last_ns)).min(LOOP_LAG_MAX_NS));
+        let weighted_ns = (RECURRENCE_FACTOR * before_ns.min(last_ns)).min(LOOP_LAG_MAX_NS);
+        self.recurring_ns = weighted_ns.max(self.recurring_ns - self.recurring_ns.div_ceil(RECURRENCE_DECAY));
+        self.raise_lag(self.recurring_ns);
         self.loop_lag_ns
     }
 
@@ -145,6 +152,6 @@ mod tests {
             timing.begin_iteration(now);
             timing.decay_lag() / MS
         };
-        assert_eq!([80, 0, 0, 80, 80, 80, 0].map(period), [40, 20, 10, 40, 240, 240, 120]);
+        assert_eq!([80, 0, 0, 80, 80, 80, 0].map(period), [40, 20, 10, 40, 240, 240, 232]);
     }
 }
