@@ -148,7 +148,7 @@ groups:
           remedy: Run `kvctl status`, which names the faulty node and the remedy.
 
       - alert: RingkvOverloaded
-        expr: ringkv_conditions{cause=~".* overload|too many clients"} > 0
+        expr: avg_over_time(ringkv_conditions{cause=~".* overload|too many clients"}[2m]) > 0.25
         for: 1m
         labels: {severity: warning}
         annotations:

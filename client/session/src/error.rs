@@ -219,8 +219,8 @@ pub enum Error {
     },
     /// So many calls wait for the cluster that this one would have timed out. It had no effect.
     #[error(
-        "overloaded (not applied): too many calls wait for this one to finish within its timeout of {timeout_ms} ms; \
-         back off before a retry, and see `kvctl status` for the resource that is short"
+        "overloaded (not applied): so many calls are queued that this one would need over the {timeout_ms} ms that \
+         it has; back off before a retry, and see `kvctl status` for the resource that is short"
     )]
     Congested {
         /// The call's timeout.
@@ -498,6 +498,13 @@ impl fmt::Display for Failure {
         }
         if let Some(shard) = self.shard {
             write!(f, ", shard {shard}")?;
+        }
+        let is_full = |(address, error): &&(Address, ConnectionError)| {
+            self.unreachable_leader.as_ref() == Some(address)
+                && *error == ConnectionError::Rejected(HandshakeStatus::Busy)
+        };
+        if let Some((leader, error)) = self.unreachable.iter().find(is_full) {
+            return write!(f, ", its leader at {leader} refuses this client: {error}");
         }
         if let Some(store) = self.store {
             write!(f, ", store {store}")?;

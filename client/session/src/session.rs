@@ -439,6 +439,9 @@ impl Session {
         if !self.conns.with_output.is_empty() {
             self.eventual_batches().probe_for_short_calls(now);
         }
+        if self.calls.overload.unreported > 0 {
+            self.report_refusals(now);
+        }
         self.conns.close_idle(&self.member, now);
         self.conns.drain_actions(out);
         self.member.report(self.calls.pending_bytes());

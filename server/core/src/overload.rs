@@ -5,7 +5,7 @@
 
 use ringkv_wire::store_status::Cause;
 
-/// The time for which a refusal counts, ns. A client reports to only one store at a time.
+/// The time for which a refusal counts, ns. A client reports only to the stores that are slowest at that moment.
 const REFUSAL_NS: u64 = 3_000_000_000;
 /// The weight of one tick in the share of the time for which a resource is short.
 const TICK_WEIGHT: f64 = 1.0 / 16.0;

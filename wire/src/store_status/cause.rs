@@ -261,13 +261,13 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::NetworkOverload,
         "network overload",
         "Calls are refused, although a store has CPU time and disk capacity to spare.",
-        "Lower the load, or check the bandwidth to the clients and between the nodes. The limit may also be a follower \
-         or the client itself.",
+        "Lower the load. If transactions compete for the same keys, run fewer at once. Otherwise check the followers, \
+         the client's CPU, and the bandwidth to the clients and between the nodes.",
     ),
     (
         Cause::TooManyClients,
         "too many clients",
-        "A store refuses new clients, because it has as many connections as it takes.",
+        "A store refuses new clients, because it has reached its limit of connections.",
         "Close idle clients, and share one client in each process. A store takes 8,192 connections, and fewer only if \
          `ulimit -n` is below 16,000 for each store.",
     ),

@@ -7,7 +7,7 @@ use comfy_table::{CellAlignment, Table, TableStyle};
 
 use super::format::count;
 use super::{PhaseReport, Report, TAIL_CALLS_MIN, micros, thousands};
-use crate::{Environment, Latencies, Percentiles};
+use crate::{Environment, Latencies, Percentiles, full_seconds};
 
 /// A delay outside the target is shown unasked if it is at least this long, and at least this share of the calls' p99.
 const NOTABLE_DELAY_US: f64 = 500.0;
@@ -41,9 +41,22 @@ impl fmt::Display for Report {
                     write!(f, "\n{}: {count} {name} in {calls} calls", phase.phase)?;
                 }
             }
+            if phase.errors.not_applied + phase.errors.unknown > 0 {
+                fmt_failures(phase, f)?;
+            }
         }
         self.phases.iter().filter(|phase| !phase.rates.is_empty()).try_for_each(|phase| fmt_knee_table(phase, f))
     }
+}
+
+fn fmt_failures(phase: &PhaseReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let seconds = Vec::from_iter(full_seconds(&phase.per_second).map(|second| second.successes_per_s));
+    let [not_applied, unknown] = [phase.errors.not_applied, phase.errors.unknown].map(|count| thousands(count as f64));
+    write!(f, "\n{}: the table includes {not_applied} not applied and {unknown} with an unknown outcome", phase.phase)?;
+    if !seconds.is_empty() {
+        write!(f, "; {} calls/s succeeded", thousands(seconds.iter().sum::<f64>() / seconds.len() as f64))?;
+    }
+    Ok(())
 }
 
 fn fmt_workload(conditions: &Environment, phases: &[PhaseReport], f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -7,8 +7,6 @@ use ringkv_wire::protocol::Feature;
 
 /// The least time between two reports of refusals, ns.
 const REPORT_INTERVAL_NS: u64 = 500_000_000;
-/// The same for each client of a crowd, whose reports would add to the load.
-const CROWD_REPORT_INTERVAL_NS: u64 = 10_000_000_000;
 
 impl Session {
     #[cold]
@@ -22,23 +20,32 @@ impl Session {
         if std::mem::take(&mut self.calls.overload.needs_shedding) {
             self.needs_purge |= self.calls.shed();
         }
-        self.report_refusals(now);
         self.calls.overload.end_watch_if_due(now.boot_ns);
     }
 
-    /// Tells the store that has kept a request waiting for longest. Its operator would not see the overload otherwise.
-    fn report_refusals(&mut self, now: Now) {
+    /// Divides the refusals among the stores that keep requests waiting. Their operator would not see them otherwise.
+    #[cold]
+    pub(super) fn report_refusals(&mut self, now: Now) {
         let overload = &mut self.calls.overload;
-        if overload.unreported > 0
-            && now.boot_ns >= overload.next_report_ns
-            && let Some(key) = self.requests.longest_waiting_conn()
-            && let Some(conn) = self.conns.table.get_mut(&key).filter(|conn| conn.supports(Feature::RefusalReports))
-        {
-            self.conns.with_output.extend(conn.out.is_empty().then_some(key));
-            frame::encode(Kind::Refusals, std::mem::take(&mut overload.unreported), &[], &mut conn.out);
-            let is_crowded = overload.is_crowded(now.boot_ns);
-            overload.next_report_ns =
-                now.boot_ns + if is_crowded { CROWD_REPORT_INTERVAL_NS } else { REPORT_INTERVAL_NS };
+        if now.boot_ns < overload.next_report_ns {
+            return;
+        }
+        // A packet of its own from each client of a crowd would add to the load, so the report joins a request.
+        let keys = match overload.is_crowded(now.boot_ns) {
+            true => self.conns.with_output.iter().copied().collect(),
+            false => self.requests.slowest_conns(now.boot_ns),
+        };
+        for (at, key) in keys.iter().enumerate() {
+            let count = overload.unreported / (keys.len() - at) as u64;
+            overload.unreported -= count;
+            overload.next_report_ns = now.boot_ns + REPORT_INTERVAL_NS;
+            if let Some(conn) = self.conns.table.get_mut(key)
+                && count > 0
+                && conn.supports(Feature::RefusalReports)
+            {
+                self.conns.with_output.extend(conn.out.is_empty().then_some(*key));
+                frame::encode(Kind::Refusals, count, &[], &mut conn.out);
+            }
         }
     }
 }

@@ -149,10 +149,12 @@ impl Requests {
         self.timeouts.first().map_or(u64::MAX, |&(due_ns, _)| due_ns)
     }
 
-    /// Returns the connection of the request that has waited for longest, other than a long poll.
-    pub fn longest_waiting_conn(&self) -> Option<ConnKey> {
-        let waiting = self.table.iter().map(|(_, request)| request).filter(|request| request.kind.wait_ms() == 0);
-        waiting.min_by_key(|request| request.sent_ns).map(|request| request.conn)
+    /// Returns the connections with a request that has waited at least half as long as any other, without long polls.
+    pub fn slowest_conns(&self, now_ns: u64) -> BTreeSet<ConnKey> {
+        let is_poll = |request: &Request| matches!(request.kind, RequestKind::Query(..)) && request.kind.wait_ms() > 0;
+        let waiting = || self.table.iter().map(|(_, request)| request).filter(|request| !is_poll(request));
+        let first_ns = waiting().map(|request| request.sent_ns).min().unwrap_or(now_ns);
+        waiting().filter(|request| request.sent_ns <= first_ns.midpoint(now_ns)).map(|request| request.conn).collect()
     }
 
     /// Returns the request whose attempt timeout has passed first, with its ID. The caller extends or finishes it.

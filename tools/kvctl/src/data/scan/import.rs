@@ -64,8 +64,10 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Err(error) if import.may_have_written => {
-            let next = import.last_line + 1;
-            let progress = format!("the lines before line {next} were written, and later lines may have been");
+            let progress = match import.last_line + 1 {
+                1 => "some lines may have been written".to_owned(),
+                next => format!("the lines before line {next} were written, and later lines may have been"),
+            };
             errln!("kvctl: the import of {name} stopped: {error:#}; {progress}");
             Ok(ExitCode::from(crate::EXIT_UNFINISHED))
         }
