@@ -76,7 +76,8 @@ pub(crate) struct Overload {
     crowded_until_ns: u64,
     /// The time at which a failure has last delayed a call that is in no queue.
     failed_ns: u64,
-    /// The time until which a refusal or a slow reply makes the session careful with its requests.
+    patient_until_ns: u64,
+    /// The time until which a refusal limits the keys in flight of all shards.
     pub overloaded_until_ns: u64,
     /// The number of calls in all queues.
     pending: usize,
@@ -102,6 +103,7 @@ impl Overload {
             busy_until_ns: 0,
             crowded_until_ns: 0,
             failed_ns: 0,
+            patient_until_ns: 0,
             overloaded_until_ns: 0,
             pending: 0,
             queues: Vec::new(),
@@ -135,11 +137,11 @@ impl Overload {
         }
     }
 
-    /// Records a slow reply beside `pending` calls. If those are many, they queue in the network, which no store reports.
+    /// Records a slow reply beside `pending` calls. Many of them may queue in the network, which no store reports.
     pub fn on_slow_reply(&mut self, now_ns: u64, pending: usize) {
         if pending >= PENDING_MIN {
             self.on_busy(now_ns, 0);
-            self.overloaded_until_ns = now_ns + PATIENCE_NS;
+            self.patient_until_ns = now_ns + PATIENCE_NS;
         }
     }
 
@@ -187,7 +189,7 @@ impl Overload {
 
     /// Returns the time before which a request from `sent_ns` is not repeated, because that would add to the load.
     pub fn patience_ns(&self, now_ns: u64, sent_ns: u64) -> u64 {
-        if now_ns < self.overloaded_until_ns { sent_ns + PATIENCE_NS } else { 0 }
+        if now_ns < self.patient_until_ns { sent_ns + PATIENCE_NS } else { 0 }
     }
 
     /// Decides about a new call for the queue `id`.
@@ -231,6 +233,7 @@ impl Overload {
     pub fn refuse(&mut self, now_ns: u64, times: &CallTimes) -> Error {
         self.unreported += 1;
         self.overloaded_until_ns = now_ns + PATIENCE_NS;
+        self.patient_until_ns = now_ns + PATIENCE_NS;
         // A store that the refusals have relieved no longer reports its crowd, which would return all at once.
         if self.is_crowded(now_ns) {
             self.crowded_until_ns = now_ns + BUSY_NS;

@@ -10,7 +10,10 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal, setsid};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, set_parent_process_death_signal, setsid,
+    waitid,
+};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
 use crate::testing::{TIMEOUT, poll, wait_until};
@@ -87,10 +90,14 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends `signal`, unless the process has exited.
+    /// Sends `signal`, unless the process has exited. After SIGSTOP, it waits until all threads have stopped.
     pub fn signal(&self, signal: Signal) {
         if self.status.is_none() {
-            let _already_exited = kill_process(Pid::from_child(&self.child), signal);
+            let pid = Pid::from_child(&self.child);
+            if kill_process(pid, signal).is_ok() && signal == Signal::STOP {
+                let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+                let _already_exited = waitid(WaitId::Pid(pid), options);
+            }
         }
     }
 
@@ -247,7 +254,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut process = shell("exec cat", dir.path());
         process.signal(Signal::STOP);
-        wait_until("the process is paused", || process.is_paused());
+        assert!(process.is_paused());
         process._parent_thread.send(()).unwrap();
         assert_eq!(process.exit_status(TIMEOUT).unwrap().signal(), Some(Signal::KILL.as_raw()));
     }

@@ -1,7 +1,7 @@
 //! Requests that wait in the socket of a paused node undo nothing when it resumes.
 
 use ringkv_net::Dialer;
-use ringkv_testbed::{Signal, block_on, wait_until};
+use ringkv_testbed::{Signal, block_on};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{Hello, Role};
 use ringkv_wire::ids::StoreId;
@@ -18,7 +18,6 @@ fn drop_that_waited_at_a_paused_node_spares_the_next_keyspace_of_its_name() {
         let address = cluster.address(3).parse().unwrap();
         let (mut socket, _) = Dialer::new(ringkv_testbed::TIMEOUT).dial(&address, hello).await.unwrap();
         cluster.node(3).signal(Signal::STOP);
-        wait_until("the node is paused", || cluster.node(3).is_paused());
         let command = Command::DropKeyspace { name: "orders".into(), id: None };
         let mut bytes = Vec::new();
         frame::encode_with(Kind::Admin, 1, &mut bytes, |out| AdminRequest { id: 1, command, ticket: None }.encode(out));
