@@ -45,7 +45,7 @@ fn import_reports_a_line_that_only_one_node_has_stored_as_applied() {
     cluster.kill(3);
     let file = cluster.path("pages.jsonl");
     std::fs::write(&file, r#"{"key":"page","value":"text"}"#).unwrap();
-    cluster.fails(&format!("import {file} --keyspace cache"), 3, &["line 1", "(applied)", "later lines may"]);
+    cluster.fails(&format!("import {file} --keyspace cache"), 3, &["line 1", "(applied)", "some lines may"]);
     assert_eq!(cluster.ok("get page --keyspace cache -r 1"), "text");
 }
 
