@@ -146,16 +146,22 @@ impl Overload {
     }
 
     /// Records that an attempt has ended with `cause`. Refusing other calls would not help one that a failure delays.
-    pub fn on_failed_attempt(&mut self, now_ns: u64, times: &CallTimes, cause: Cause) {
+    pub fn on_failed_attempt(&mut self, now_ns: u64, times: &mut CallTimes, bytes: usize, cause: Cause) {
         let shows_load =
             matches!(cause, Cause::NotSent | Cause::Replied(Status::Busy | Status::Expired | Status::Locked));
         let is_prompt = now_ns.saturating_sub(times.start_ns) <= times.timeout_ns() / SLOW_DIVISOR;
         if shows_load || (is_prompt && cause != Cause::TimedOut) {
             return;
         }
-        match times.queue {
-            Some(id) => self.queue(id).on_failure(now_ns),
-            None => self.failed_ns = now_ns,
+        let Some(id) = times.queue else {
+            self.failed_ns = now_ns;
+            return;
+        };
+        self.queue(id).on_failure(now_ns);
+        // The call is no longer ahead of those for sound shards. A silent store may just be overloaded, though.
+        if cause != Cause::TimedOut {
+            self.measure(now_ns, times, bytes, End::Other);
+            times.queue = None;
         }
     }
 

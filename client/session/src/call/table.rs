@@ -563,8 +563,8 @@ impl CallTable {
             progress.cause = cause;
             progress.maybe_applied |= maybe_applied;
         }
-        if let Some(state) = self.table.get(call.0) {
-            self.overload.on_failed_attempt(self.now_ns, &state.times, cause);
+        if let Some(state) = self.table.get_mut(call.0) {
+            self.overload.on_failed_attempt(self.now_ns, &mut state.times, state.bytes, cause);
         }
     }
 }

@@ -59,7 +59,9 @@ impl Model {
                 times.queue.into_iter().for_each(|queue| self.overload.join(queue, times, BYTES));
             }
         }
-        self.overload.end_watch_if_due(now_ns);
+        if self.overload.is_watching() {
+            self.overload.end_watch_if_due(now_ns);
+        }
     }
 
     /// Offers `percent` of the capacity for `ms`.
@@ -153,4 +155,27 @@ fn refused_scan_lets_the_next_ones_be_refused_before_their_calls_to_the_shards()
     assert!(overload.admit_ahead(2 * now_ns, &ahead).is_ok(), "a later scan");
     let refused = (0..100).filter(|_| overload.admit_ahead(now_ns, &ahead).is_err()).count();
     assert_eq!(refused, EARLY_REFUSALS as usize);
+}
+
+#[test]
+fn calls_after_a_stall_are_not_refused() {
+    let mut model = Model::new(1);
+    model.overload.on_busy(0, 0);
+    model.idle_ms = 1_300;
+    model.offer(10, 1_340);
+    assert_eq!(model.offer(60, 2_000).refused, 0);
+}
+
+#[test]
+fn calls_that_wait_for_a_failed_shard_keep_no_other_call_out() {
+    let mut model = Model::new(1);
+    model.offer(500, 4_000);
+    let now_ns = model.now_ms * MS;
+    for (reply_ms, times) in &mut model.pending {
+        *reply_ms = u64::MAX / MS;
+        model.overload.on_failed_attempt(now_ns + 200 * MS, times, BYTES, Cause::Replied(Status::Starting));
+    }
+    model.idle_ms = 0;
+    model.now_ms += 200;
+    assert_eq!(model.offer(50, 300).refused, 0);
 }
