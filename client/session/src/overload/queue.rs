@@ -29,8 +29,6 @@ const CUT_MAX: f64 = 0.6;
 const RISEN_BASE_SHARE: f64 = 0.3;
 /// The longest time for which an empty queue refuses calls to a crowded store, ns.
 const PAUSE_NS_MAX: f64 = 2e9;
-/// A queue that serves no call for half a timeout, or for this time, has *stalled*, ns.
-const STALL_NS_MAX: u64 = 2_000_000_000;
 
 /// A call that has ended.
 pub(super) struct Sample {
@@ -179,9 +177,10 @@ impl Queue {
 
     /// Removes a call. Returns whether a period has ended with so long a queue that some calls may be hopeless.
     pub fn remove(&mut self, now_ns: u64, Sample { start_ns, bytes, end, is_crowded }: Sample) -> bool {
-        // A failover or a pause of the client may stall the calls without any failed attempt.
-        let has_stalled = now_ns.saturating_sub(self.unserved_from_ns) > (self.timeout_ns / 2).min(STALL_NS_MAX);
-        if end == End::Served && has_stalled && !is_crowded {
+        // A failover or a pause of the client may stall the calls without any failed attempt. A stall beside refusals
+        // is more likely a compaction of an overloaded store.
+        let has_stalled = now_ns.saturating_sub(self.unserved_from_ns) > self.timeout_ns / 2;
+        if end == End::Served && has_stalled && !is_crowded && !self.is_refusing(now_ns) {
             self.on_failure(now_ns);
         }
         self.pending_calls -= 1;

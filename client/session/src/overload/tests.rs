@@ -160,9 +160,11 @@ fn refused_scan_lets_the_next_ones_be_refused_before_their_calls_to_the_shards()
 #[test]
 fn calls_after_a_stall_are_not_refused() {
     let mut model = Model::new(1);
-    model.overload.on_busy(0, 0);
-    model.idle_ms = 1_300;
-    model.offer(10, 1_340);
+    model.overload.watch(0, 0);
+    model.offer(150, 200);
+    model.now_ms += 700;
+    model.idle_ms += 700;
+    model.pending.iter_mut().for_each(|(reply_ms, _)| *reply_ms += 700);
     assert_eq!(model.offer(60, 2_000).refused, 0);
 }
 
