@@ -171,6 +171,14 @@ impl BlockCache {
         CacheReader { cache: self, entries: self.entries.borrow() }
     }
 
+    /// Returns block `number` of `table` if it is cached. Only a block in a slot is copied.
+    pub fn owned_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block> {
+        match self.reader().get(table, number)? {
+            SlotRef::Heap(block) => Some(block.clone()),
+            slot => slot.view().map(Block::from_view),
+        }
+    }
+
     /// Admission policy of a full cache: admits a block only if it missed in this or the previous generation too.
     ///
     /// A generation lasts for as many misses as the cache has capacity for blocks. Inserting every block would add CPU

@@ -17,6 +17,7 @@ use crate::error::{DiskError, StorageError};
 use crate::limits::LAST_LEVEL;
 use crate::manifest::{Manifest, join};
 use crate::sst::block::compression::Compression;
+use crate::sst::builder::Grouping;
 use crate::sst::context::{MemoryBudget, ObsoleteFiles, TableContext};
 use crate::sst::reader::{Table, TableRef, table_name, table_number};
 use crate::throttle::yield_budget::JobShares;
@@ -46,9 +47,6 @@ const CACHE_MIN_DIVISOR: usize = 8;
 /// The block cache is resized in steps of `cache_bytes / CACHE_RESIZE_STEPS`, so that not every new table causes
 /// evictions.
 const CACHE_RESIZE_STEPS: usize = 64;
-/// An engine is dense while its indexes exceed `cache_bytes / DENSE_INDEX_DIVISOR`. The rest of the budget lets the
-/// data grow several times, even if the older tables are never rewritten.
-const DENSE_INDEX_DIVISOR: usize = 3;
 /// The number of tables that a tree opens or links at the same time.
 const CONCURRENT_FILES_MAX: usize = 8;
 
@@ -62,9 +60,6 @@ pub struct EngineOptions {
     pub caches_blocks: bool,
     /// Target size of an uncompressed block, from 512 to 32,768 bytes.
     pub block_bytes: usize,
-    /// Replaces `block_bytes` in new tables below level 0, while all indexes together exceed a third of `cache_bytes`.
-    /// Larger blocks have a smaller index, but make each read larger.
-    pub dense_block_bytes: Option<usize>,
     /// Number of overlapping level-0 runs that triggers a compaction. It limits read amplification.
     pub runs_max: usize,
     /// Lower limit of the target size of compaction output tables, in bytes.
@@ -101,7 +96,6 @@ impl Default for EngineOptions {
             cache_bytes: 64 << 20,
             caches_blocks: true,
             block_bytes: 4096,
-            dense_block_bytes: None,
             runs_max: 8,
             table_bytes: 8 << 20,
             compression: Compression::Lz4,
@@ -236,6 +230,8 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) job_stats: RefCell<EngineStats>,
     /// See [`Engine::set_table_bytes_max`].
     pub(crate) table_bytes_max: Cell<u64>,
+    /// See [`Engine::allow_grouped_indexes`].
+    may_group: Cell<bool>,
     pub(crate) skipped_entries: Rc<Cell<u64>>,
     trees: RefCell<BTreeMap<ShardId, Rc<TreeState<D>>>>,
     /// The tables of unfinished snapshots that recovery found and no receiver has taken yet.
@@ -305,6 +301,7 @@ impl<D: Disk> Engine<D> {
             memtable_fill: Cell::default(),
             job_stats: RefCell::default(),
             table_bytes_max: Cell::new(u64::MAX),
+            may_group: Cell::new(false),
             skipped_entries: Rc::default(),
             trees: RefCell::default(),
             received: ReceivedTables::default(),
@@ -383,6 +380,11 @@ impl<D: Disk> Engine<D> {
     /// Initially there is no limit.
     pub fn set_table_bytes_max(&self, bytes: u64) {
         self.0.table_bytes_max.set(bytes.max(self.0.options.block_bytes as u64));
+    }
+
+    /// Lets the engine write tables of version 5, which release 0.4 cannot read.
+    pub fn allow_grouped_indexes(&self) {
+        self.0.may_group.set(true);
     }
 
     /// Returns whether [`Admission`] lets new writes in, as of the last [`Engine::write_delay_ns_per_byte`].
@@ -505,18 +507,23 @@ impl<D: Disk> Engine<D> {
 impl<D: Disk> EngineState<D> {
     /// Returns a table factory for this thread.
     pub(crate) fn table_factory(&self) -> TableFactory<D> {
-        let dir = self.tables_dir.clone();
-        let ids = self.ids.clone();
-        let context =
-            FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() };
-        let dense_block_bytes = self.options.dense_block_bytes.filter(|_| self.is_dense());
-        TableFactory { disk: self.disk.clone(), shares: self.shares.clone(), context, dense_block_bytes }
+        let context = FactoryContext {
+            dir: self.tables_dir.clone(),
+            ids: self.ids.clone(),
+            options: self.options.clone(),
+            grouping: self.grouping(),
+            obsolete: self.context.obsolete.clone(),
+        };
+        TableFactory { disk: self.disk.clone(), shares: self.shares.clone(), context }
     }
 
-    fn is_dense(&self) -> bool {
-        let index_bytes =
-            |tree: &Rc<TreeState<D>>| tree.levels.version().tables().map(|it| it.pinnable_bytes().0).sum::<usize>();
-        self.trees.borrow().values().map(index_bytes).sum::<usize>() > self.options.cache_bytes / DENSE_INDEX_DIVISOR
+    /// Groups all new indexes once the tables exceed the memory. A disk read then outweighs the longer search.
+    fn grouping(&self) -> Grouping {
+        match self.level_sizes.get().total > self.options.cache_bytes as u64 {
+            _ if !self.may_group.get() => Grouping::Never,
+            true => Grouping::Always,
+            false => Grouping::IfLargeValues,
+        }
     }
 
     /// Opens a table file. A corrupt filter or index is an error.

@@ -37,6 +37,7 @@ pub use inherit::SharedTables;
 pub use iter::page::{InPlaceReader, NeedsTask, Page};
 pub(crate) use parts::TreeState;
 pub use parts::{levels::Levels, memtables::Memtables, visibility::Visibility};
+pub use read::DiskGet;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 pub use trim::TrimBudget;
@@ -99,7 +100,7 @@ pub enum Lookup<'t> {
     },
     /// The key is absent, deleted or expired.
     Absent,
-    /// The lookup needs a disk read. Call [`Tree::get`].
+    /// The lookup needs a disk read. See [`Reader::multi_get`].
     NeedsIo,
 }
 

@@ -16,7 +16,6 @@ ringkv_core::counters! {
     /// The part of `reads` that found its block neither in a memtable nor in the block cache.
     reads_from_disk,
     /// Keys that a disk read task or a validation looked up, after the lookup in memory.
-    lookups_repeated,
     /// Bytes of values that replies shared with a memtable or the block cache, instead of copying them.
     reply_bytes_shared,
     /// Reads that waited for an entry to advance log time, because they found a key whose TTL had run out.

@@ -48,6 +48,9 @@ impl Disk for BlockingDisk {
     async fn size(&self, file: &FileHandle) -> Result<u64, DiskError> {
         file.file()?.size()
     }
+    fn sector_bytes(&self) -> usize {
+        self.0.sector_bytes()
+    }
     async fn read_at(&self, file: &FileHandle, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         (file.file().and_then(|file| file.read_at(offset, &mut buf)), buf)
     }

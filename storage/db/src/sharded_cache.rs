@@ -72,7 +72,7 @@ impl ShardedCache {
 
 impl IterCache for ShardedCache {
     fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block> {
-        self.with_block(table, number, Block::from_view)
+        self.stripe(table.0, number).owned_block(table, number)
     }
 
     fn put_block(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {

@@ -196,6 +196,11 @@ impl FaultDisk {
         self.state.borrow().changes
     }
 
+    /// Returns the number of reads so far, and their bytes.
+    pub fn reads(&self) -> (u64, u64) {
+        self.state.borrow().reads
+    }
+
     /// Halts the disk after `n` more changes, as counted by [`FaultDisk::writes`].
     ///
     /// The next change stays in flight. Every operation then fails until [`FaultDisk::crash_process`] or

@@ -7,9 +7,9 @@
 //! A file that is open for writing keeps its descriptor. The kernel reports a writeback error only to descriptors that
 //! were open at the time, and a durable write must not fail for lack of a descriptor.
 
+use crate::disk::OpenMode;
 use crate::disk::files::{OpenFile, Root};
 use crate::disk::transient::retry;
-use crate::disk::{ALIGN, OpenMode};
 use crate::error::{DiskError, is_exhausted};
 use crate::util::lock;
 use rustix::fs::OFlags;
@@ -101,9 +101,9 @@ impl FileHandle {
         }
     }
 
-    /// Panics unless `offset` is aligned for direct I/O.
-    pub(super) fn check_aligned(&self, offset: u64) {
-        assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", self.path());
+    /// Panics unless `offset` is a multiple of `alignment`, as direct I/O needs.
+    pub(super) fn check_aligned(&self, offset: u64, alignment: usize) {
+        assert!(offset.is_multiple_of(alignment as u64), "{}: offset {offset} is not aligned", self.path());
     }
 
     /// Returns the file if it is open for writing. A read-only file has no fixed descriptor.

@@ -6,9 +6,9 @@ use crate::disk::displaced::is_displaced;
 use crate::disk::file_cache::with_free_descriptor;
 use crate::disk::private::{self, FILE_MODE};
 use crate::disk::transient::retry;
-use crate::disk::{ALIGN, OpenMode, WRITE_BYTES};
+use crate::disk::{ALIGN, OpenMode, SECTOR_BYTES_MIN, WRITE_BYTES};
 use crate::error::DiskError;
-use rustix::fs::{FallocateFlags, IFlags, fallocate, fstatfs, ioctl_setflags};
+use rustix::fs::{AtFlags, FallocateFlags, IFlags, StatxFlags, fallocate, fstatfs, ioctl_setflags, statx};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -30,6 +30,8 @@ pub struct Root {
     /// The directory itself, by which a replacement at `path` is recognized. `None` if the root is read-only.
     dir: Option<Arc<File>>,
     direct: bool,
+    /// See [`Disk::sector_bytes`](crate::disk::Disk::sector_bytes).
+    sector_bytes: usize,
     read_only: bool,
 }
 
@@ -50,10 +52,17 @@ impl Root {
         let display_path = path.display().to_string();
         private::create_dir_all(path).map_err(|e| DiskError::io(&display_path, "create directory", e))?;
         let path = path.canonicalize().map_err(|e| DiskError::io(&display_path, "resolve", e))?;
-        let direct = supports_direct_io(&path);
+        let sector_bytes = probe_direct_io(&path);
+        let direct = sector_bytes.is_some();
         let dir = with_free_descriptor(|| File::open(&path))
             .map_err(|e| DiskError::io(&display_path, "open directory", e))?;
-        Ok(Root { path, dir: Some(Arc::new(dir)), direct, read_only: false })
+        Ok(Root {
+            path,
+            dir: Some(Arc::new(dir)),
+            direct,
+            sector_bytes: sector_bytes.unwrap_or(ALIGN),
+            read_only: false,
+        })
     }
 
     /// Opens the existing directory `path` for inspection. Does not probe, and rejects every modification.
@@ -61,7 +70,13 @@ impl Root {
     /// Files are opened with `O_DIRECT` where possible, so that reads show the data on the device.
     pub fn read_only(path: &Path) -> Result<Root, DiskError> {
         let resolved = path.canonicalize().map_err(|e| DiskError::io(&path.display().to_string(), "resolve", e))?;
-        Ok(Root { direct: has_small_blocks(&resolved), path: resolved, dir: None, read_only: true })
+        Ok(Root {
+            direct: has_small_blocks(&resolved),
+            path: resolved,
+            dir: None,
+            sector_bytes: ALIGN,
+            read_only: true,
+        })
     }
 
     /// Disables `O_DIRECT`, for file systems on which it is unreliable and for tests.
@@ -73,6 +88,11 @@ impl Root {
     /// Returns true if files are opened with `O_DIRECT`.
     pub fn direct(&self) -> bool {
         self.direct
+    }
+
+    /// See [`Disk::sector_bytes`](crate::disk::Disk::sector_bytes).
+    pub fn sector_bytes(&self) -> usize {
+        self.sector_bytes
     }
 
     /// Returns the absolute path of the root.
@@ -212,6 +232,11 @@ impl Root {
 
 /// Returns true if `dir` supports `O_DIRECT`, by writing and reading a temporary file.
 pub fn supports_direct_io(dir: &Path) -> bool {
+    probe_direct_io(dir).is_some()
+}
+
+/// Returns the unit of direct reads in `dir`, or `None` if it has no direct I/O.
+fn probe_direct_io(dir: &Path) -> Option<usize> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = format!(".probe-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
     let path = dir.join(name);
@@ -220,15 +245,22 @@ pub fn supports_direct_io(dir: &Path) -> bool {
     let works = with_free_descriptor(|| options.open(&path)).and_then(|file| {
         let mut buf = crate::disk::DiskBuf::zeroed(ALIGN);
         retry(|| file.write_at(&buf, 0))?;
-        retry(|| file.read_at(&mut buf, 0))
+        Ok((retry(|| file.read_at(&mut buf, 0))? == ALIGN).then(|| sector_bytes_of(&file)))
     });
     // Some file systems accept the flag and fail later, so the file may exist even after an error.
     let _ = retry(|| std::fs::remove_file(&path));
     match works {
-        Ok(bytes) => bytes == ALIGN,
+        Ok(sector_bytes) => sector_bytes,
         // On a full disk the probe is inconclusive. Assume support, which most file systems have.
-        Err(error) => is_full(&error) && has_small_blocks(dir),
+        Err(error) => (is_full(&error) && has_small_blocks(dir)).then_some(ALIGN),
     }
+}
+
+/// Returns the alignment that direct reads of `file` need. Linux tells it from version 6.1 on, for most file systems.
+fn sector_bytes_of(file: &File) -> usize {
+    let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
+    let told = status.map_or(0, |status| status.stx_dio_offset_align as usize);
+    if told.is_power_of_two() { told.clamp(SECTOR_BYTES_MIN, ALIGN) } else { ALIGN }
 }
 
 fn is_full(error: &io::Error) -> bool {

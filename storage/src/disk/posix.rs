@@ -1,14 +1,17 @@
-//! [`PosixDisk`], a [`Disk`] that makes blocking `pread`, `pwrite` and `fdatasync` calls on one helper thread.
+//! [`PosixDisk`], a [`Disk`] that makes blocking `pread`, `pwrite` and `fdatasync` calls on helper threads.
 //!
-//! It is the fallback for systems without io_uring. Consecutive queued durable writes to one file share a single
-//! `fdatasync` (group commit).
+//! It is the fallback for systems without io_uring. Reads have [threads of their own](readers), and all other calls
+//! share one. Consecutive queued durable writes to one file share a single `fdatasync` (group commit).
+
+mod readers;
 
 use crate::disk::file_cache::{FileHandle, extra_descriptors};
 use crate::disk::files::{OpenFile, Root};
 use crate::disk::mapped::Section;
-use crate::disk::{Disk, DiskBuf, Mapped, OpenMode};
+use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
 use futures_channel::oneshot;
+use readers::Readers;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,18 +20,21 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 /// Maximum number of durable writes that share one `fdatasync`.
 const WRITES_PER_SYNC_MAX: usize = 16;
 
-/// A [`Disk`] that uses blocking system calls under one root directory. Clones are cheap and share the helper thread.
+/// A [`Disk`] that uses blocking system calls under one root directory. Clones are cheap and share the helper threads.
 #[derive(Clone)]
 pub struct PosixDisk {
     root: Arc<Root>,
     /// The queue of the helper thread, which exits after the last clone is dropped and the last job has run.
     jobs: Sender<Job>,
+    readers: Readers,
 }
 
 type WriteResult = (Result<(), DiskError>, DiskBuf);
 
+type Task = Box<dyn FnOnce() + Send>;
+
 enum Job {
-    Run(Box<dyn FnOnce() + Send>),
+    Run(Task),
     WriteDurable(DurableWrite),
 }
 
@@ -51,7 +57,7 @@ impl PosixDisk {
         let (jobs, queue) = channel();
         let thread = std::thread::Builder::new().name("disk".to_owned());
         thread.spawn(move || run_jobs(queue)).map_err(|e| DiskError::io(&display_path, "start disk thread", e))?;
-        Ok(PosixDisk { root: Arc::new(root), jobs })
+        Ok(PosixDisk { root: Arc::new(root), jobs, readers: Readers::new(extra_descriptors()) })
     }
 
     /// Queues a job. If the thread has died, the job is dropped, along with the sender of its reply.
@@ -70,24 +76,22 @@ impl PosixDisk {
         self.push(Job::Run(Box::new(move || drop(done.send(job(&root, &name))))));
         reply.await.unwrap_or_else(|_| Err(thread_died(path)))
     }
+}
 
-    /// Runs a read or a write on the disk thread, and returns its buffer with the result.
-    async fn transfer<T: Send + 'static>(
-        &self,
-        file: &FileHandle,
-        offset: u64,
-        mut buf: DiskBuf,
-        io: fn(&OpenFile, u64, &mut [u8]) -> Result<T, DiskError>,
-    ) -> (Result<T, DiskError>, DiskBuf) {
-        file.check_aligned(offset);
-        let (done, reply) = oneshot::channel();
-        let handle = file.clone();
-        self.push(Job::Run(Box::new(move || {
-            let result = handle.file().and_then(|open| io(&open, offset, &mut buf));
-            let _ = done.send((result, buf));
-        })));
-        reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
-    }
+/// Returns a job that reads or writes `buf` with `io`, and a future for its result.
+fn transfer<T: Send + 'static>(
+    file: &FileHandle,
+    offset: u64,
+    mut buf: DiskBuf,
+    io: fn(&OpenFile, u64, &mut [u8]) -> Result<T, DiskError>,
+) -> (Task, impl Future<Output = (Result<T, DiskError>, DiskBuf)>) {
+    let (done, reply) = oneshot::channel();
+    let handle = file.clone();
+    let task = Box::new(move || {
+        let result = handle.file().and_then(|open| io(&open, offset, &mut buf));
+        let _ = done.send((result, buf));
+    });
+    (task, async { reply.await.unwrap_or_else(|_| (Err(thread_died(file.path())), DiskBuf::zeroed(0))) })
 }
 
 fn thread_died(path: &str) -> DiskError {
@@ -140,16 +144,28 @@ impl Disk for PosixDisk {
         file.file()?.size()
     }
 
+    fn sector_bytes(&self) -> usize {
+        self.root.sector_bytes()
+    }
+
     async fn read_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
-        self.transfer(file, offset, buf, OpenFile::read_at).await
+        file.check_aligned(offset, self.sector_bytes());
+        let (task, result) = transfer(file, offset, buf, OpenFile::read_at);
+        if let Err(task) = self.readers.run(task) {
+            self.push(Job::Run(task));
+        }
+        result.await
     }
 
     async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
-        self.transfer(file, offset, buf, |file, offset, buf| file.write_at(offset, buf)).await
+        file.check_aligned(offset, ALIGN);
+        let (task, result) = transfer(file, offset, buf, |file, offset, buf| file.write_at(offset, buf));
+        self.push(Job::Run(task));
+        result.await
     }
 
     async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
-        file.check_aligned(offset);
+        file.check_aligned(offset, ALIGN);
         let open = match file.file() {
             Ok(open) => open,
             Err(error) => return (Err(error), buf),

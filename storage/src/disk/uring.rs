@@ -246,8 +246,12 @@ impl Disk for UringDisk {
         file.file()?.size()
     }
 
+    fn sector_bytes(&self) -> usize {
+        self.root.sector_bytes()
+    }
+
     async fn read_at(&self, file: &FileHandle, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
-        file.check_aligned(offset);
+        file.check_aligned(offset, self.sector_bytes());
         let file = &match file.descriptor() {
             Ok(Descriptor { file, is_excess: false }) => file,
             // Reads in flight hold all cached descriptors. A blocking read needs only one more, and cannot deadlock
@@ -273,7 +277,7 @@ impl Disk for UringDisk {
     }
 
     async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        file.check_aligned(offset);
+        file.check_aligned(offset, ALIGN);
         let file = &match file.file() {
             Ok(file) => file,
             Err(error) => return (Err(error), buf),
@@ -287,7 +291,7 @@ impl Disk for UringDisk {
     }
 
     async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        file.check_aligned(offset);
+        file.check_aligned(offset, ALIGN);
         let file = &match file.file() {
             Ok(file) => file,
             Err(error) => return (Err(error), buf),

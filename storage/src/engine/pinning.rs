@@ -281,11 +281,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_dense_engine_writes_large_blocks_and_so_keeps_its_indexes_pinned() {
-        let indexes = |cache_bytes, dense_block_bytes| {
-            let options =
-                EngineOptions { cache_bytes, block_bytes: 512, dense_block_bytes, ..EngineOptions::default() };
+    fn only_tables_beyond_the_memory_get_grouped_indexes_which_then_stay_pinned() {
+        let indexes = |cache_bytes, may_group| {
+            let options = EngineOptions { cache_bytes, block_bytes: 512, ..EngineOptions::default() };
+            let options = EngineOptions { bottommost_compression: Compression::None, ..options };
             let engine = block_on(Engine::open(FaultDisk::new(1), "e", options)).unwrap();
+            if may_group {
+                engine.allow_grouped_indexes();
+            }
             let tree = engine.tree(ShardId(1));
             for first in (0..8_000).step_by(1_000) {
                 write_keys(&tree, first..first + 1_000, first + 1);
@@ -295,12 +298,9 @@ mod tests {
             let tables = Vec::from_iter(engine.0.shard_tables().iter().map(|table| table.candidate));
             (tables.iter().map(|it| it.index_bytes).sum::<usize>(), tables.iter().all(|it| it.pinning >= Index))
         };
-        let (bytes, _) = indexes(8 << 20, None);
-        assert_eq!(indexes(8 << 20, Some(2048)), (bytes, true));
-        assert_eq!(
-            [None, Some(2048)].map(|dense_block_bytes| indexes(bytes * 3 / 4, dense_block_bytes).1),
-            [false, true]
-        );
+        let (bytes, _) = indexes(8 << 20, false);
+        assert_eq!(indexes(8 << 20, true), (bytes, true));
+        assert_eq!([false, true].map(|may_group| indexes(bytes * 2 / 3, may_group).1), [false, true]);
     }
 
     fn candidate(is_last_level: bool, pinning: Pinning) -> PinCandidate {

@@ -5,7 +5,7 @@ use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::manifest::join;
 use crate::sst::TableId;
-use crate::sst::builder::TableBuilder;
+use crate::sst::builder::{Grouping, TableBuilder};
 use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::table_name;
 use crate::sst::writer::TableWriter;
@@ -58,6 +58,7 @@ pub struct FactoryContext {
     pub(crate) dir: String,
     pub(crate) ids: IdAllocator,
     pub(crate) options: EngineOptions,
+    pub(crate) grouping: Grouping,
     pub(crate) obsolete: ObsoleteFiles,
 }
 
@@ -69,14 +70,12 @@ pub struct TableFactory<D> {
     pub(crate) shares: Rc<JobShares>,
     /// The state shared with the factories of other threads.
     pub context: FactoryContext,
-    /// The block size below level 0, if the engine was dense when it created this factory.
-    pub(crate) dense_block_bytes: Option<usize>,
 }
 
 impl<D: Disk> TableFactory<D> {
     /// Creates the factory of another thread than the engine's. `disk` must have the same root as the engine's disk.
     pub fn new(disk: D, context: FactoryContext) -> TableFactory<D> {
-        TableFactory { disk, shares: Rc::default(), context, dense_block_bytes: None }
+        TableFactory { disk, shares: Rc::default(), context }
     }
 
     /// Creates a table file of `shard`, with the compression configured for `level`.
@@ -86,11 +85,11 @@ impl<D: Disk> TableFactory<D> {
         level: u8,
         kind: JobKind,
     ) -> Result<TableWriter<D>, StorageError> {
-        let FactoryContext { dir, ids, options, obsolete } = &self.context;
+        let FactoryContext { dir, ids, options, grouping, obsolete } = &self.context;
         let number = ids.next_file_number();
         let id = ids.next_table_id(shard);
-        let block_bytes = self.dense_block_bytes.filter(|_| level > 0).unwrap_or(options.block_bytes);
-        let builder = TableBuilder::new(id, block_bytes, options.compression_of(level));
+        let builder =
+            TableBuilder::new(id, options.block_bytes, options.compression_of(level)).with_grouping(*grouping);
         let path = join(dir, &table_name(number));
         let extras = (obsolete.clone(), YieldBudget::for_job(&self.shares, kind));
         TableWriter::create(self.disk.clone(), path, number, id, builder, extras).await

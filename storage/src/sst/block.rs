@@ -25,6 +25,7 @@ use crate::sst::block::view::{
 use crate::util::varint;
 use bytes::Bytes;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringkv_wire::ring::hash::key_hash;
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -164,6 +165,12 @@ impl BlockBuilder {
     pub(super) fn last_key(&self) -> Option<TreeKey<'_>> {
         let key_bytes = self.entries.last()?.key_bytes;
         decode_key(&self.bytes[self.last_offset..self.last_offset + key_bytes])
+    }
+
+    /// Returns the version, the expiry time and the length of the value, if that is the block's only entry.
+    pub(super) fn sole_value(&self) -> Option<(u64, u64, usize)> {
+        let [entry] = &self.entries[..] else { return None };
+        Some((entry.version, entry.expiry_ms, entry.value_bytes?))
     }
 
     /// Returns the length of the prefix that all encoded keys would share after adding `key`.
@@ -417,6 +424,20 @@ impl Block {
     /// Wraps arbitrary bytes, such as an index page, so that the block cache can hold them. The result has no entries.
     pub(crate) fn from_raw(raw: Bytes) -> Block {
         Block { raw, base_version: 0, prefix_bytes: 0, count: 0 }
+    }
+
+    /// Creates a block whose only entry is `key` with `record`.
+    pub(crate) fn of_entry(key: TreeKey<'_>, record: &Record<'_>) -> Block {
+        let mut builder = BlockBuilder::default();
+        builder.add(key, key_hash(key.0, key.1), record);
+        let mut raw = Vec::new();
+        builder.encode(&mut raw);
+        Block { raw: raw.into(), base_version: record.version, prefix_bytes: builder.prefix_bytes(), count: 1 }
+    }
+
+    /// Returns the record of a block with only one entry.
+    pub(crate) fn sole_record(&self) -> Option<Record<'_>> {
+        Some(self.entry(0).filter(|_| self.count == 1)?.record)
     }
 
     /// Returns a view for reading entries, or `None` if the block has no entries.

@@ -6,8 +6,8 @@ use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
 use crate::sst::block::{BLOCK_TARGET_MAX, Block, BlockBuilder, LARGE_BLOCK_BYTES, TRAILER_BYTES};
 use crate::sst::filter::FilterBuilder;
-use crate::sst::footer::{FOOTER_BYTES, Footer, Section, TABLE_VERSION, TABLE_VERSION_NO_TTL};
-use crate::sst::index::{IndexBuilder, shared_prefix_len};
+use crate::sst::footer::{FOOTER_BYTES, Footer, Section, TABLE_VERSION, TABLE_VERSION_NO_TTL, TABLE_VERSION_TTL};
+use crate::sst::index::{IndexBuilder, IndexLayout, shared_prefix_len};
 use crate::sst::properties::{ExpirySampler, Properties};
 use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::ids::KeyspaceId;
@@ -15,6 +15,18 @@ use ringkv_wire::ring::hash::key_hash;
 
 /// An output buffer that exceeds this size grows at once to hold a whole write.
 const SMALL_OUTPUT_BYTES: usize = 32 << 10;
+
+/// The tables that get a [grouped](IndexLayout::Grouped) index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Grouping {
+    /// None, so that release 0.4 can read them.
+    #[default]
+    Never,
+    /// Those that consist mostly of large values, whose keys a scan then finds in the index.
+    IfLargeValues,
+    /// All, to save memory.
+    Always,
+}
 
 /// Builds one table in memory.
 ///
@@ -24,10 +36,13 @@ const SMALL_OUTPUT_BYTES: usize = 32 << 10;
 pub struct TableBuilder {
     id: TableId,
     block_target_bytes: usize,
+    grouping: Grouping,
     block: BlockBuilder,
     compressor: Compressor,
     /// First key of the block being built.
     block_first_key: (KeyspaceId, Vec<u8>),
+    /// The [`BlockBuilder::sole_value`] of the block that is ending.
+    sole_value: Option<(u64, u64, usize)>,
     /// Last key of the previous block.
     prev_block_last_key: Option<(KeyspaceId, Vec<u8>)>,
     out: Vec<u8>,
@@ -87,6 +102,11 @@ impl TableBuilder {
     pub fn new(id: TableId, block_target_bytes: usize, compression: Compression) -> TableBuilder {
         assert!((512..=BLOCK_TARGET_MAX).contains(&block_target_bytes), "block target must be 512 to 32,768 bytes");
         TableBuilder { id, block_target_bytes, compressor: Compressor::new(compression), ..TableBuilder::default() }
+    }
+
+    /// Sets the rule for the layout of the index.
+    pub fn with_grouping(self, grouping: Grouping) -> TableBuilder {
+        TableBuilder { grouping, ..self }
     }
 
     /// Adds a record. A record larger than the block target gets its own block.
@@ -176,6 +196,7 @@ impl TableBuilder {
         if let Some(last) = self.block.last_key() {
             self.properties.set_largest(last);
         }
+        self.sole_value = self.block.sole_value();
         if self.out.len() >= SMALL_OUTPUT_BYTES {
             // Growing by doubling would copy the pending output into untouched memory, without a chance to yield.
             self.out.reserve((WRITE_BYTES + SMALL_OUTPUT_BYTES).saturating_sub(self.out.len()));
@@ -192,7 +213,11 @@ impl TableBuilder {
     /// Adds the block that has just ended to the index.
     fn index_block(&mut self, offset: u64, bytes: usize) {
         let before = self.prev_block_last_key.as_ref().map(|(keyspace, key)| (*keyspace, key.as_slice()));
-        self.index.add(before, (self.block_first_key.0, &self.block_first_key.1), offset, bytes);
+        let first = (self.block_first_key.0, self.block_first_key.1.as_slice());
+        self.index.add(before, first, offset, bytes);
+        if let Some((version, expiry_ms, value_bytes)) = self.sole_value {
+            self.index.add_sole_value(first, version, expiry_ms, value_bytes);
+        }
         self.blocks += 1;
         let (keyspace, key) = self.properties.largest();
         self.prev_block_last_key = Some((keyspace, key.to_vec()));
@@ -252,7 +277,14 @@ impl TableBuilder {
     pub(crate) fn append_part(&mut self) -> Option<usize> {
         let offset = self.bytes();
         let skip = self.shared_prefix_bytes();
-        let begin_index = || SectionOutput::new(&self.id, offset, std::mem::take(&mut self.index).into_parts(skip));
+        let begin_index = || {
+            let has_large_values = 2 * self.index.head_value_bytes() > self.properties.value_bytes;
+            if self.grouping == Grouping::IfLargeValues {
+                self.grouping = if has_large_values { Grouping::Always } else { Grouping::Never };
+            }
+            let layout = if self.grouping == Grouping::Always { IndexLayout::Grouped } else { IndexLayout::Flat };
+            SectionOutput::new(&self.id, offset, std::mem::take(&mut self.index).into_parts(layout, skip))
+        };
         if let Some(bytes) = self.index_output.get_or_insert_with(begin_index).append_part(&mut self.out) {
             return Some(bytes);
         }
@@ -286,8 +318,8 @@ impl TableBuilder {
         let end = (self.bytes() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
         let id = self.id;
         let file_bytes = end;
-        // Use the older format version unless an entry expires, so that builds without TTL support can read the table.
-        let version = if self.properties.expiring.is_some() { TABLE_VERSION } else { TABLE_VERSION_NO_TTL };
+        let flat_version = if self.properties.expiring.is_some() { TABLE_VERSION_TTL } else { TABLE_VERSION_NO_TTL };
+        let version = if self.grouping == Grouping::Always { TABLE_VERSION } else { flat_version };
         let footer = Footer {
             id,
             file_bytes,

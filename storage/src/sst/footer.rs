@@ -3,15 +3,18 @@
 use crate::disk::ALIGN;
 use crate::error::{StorageError, check_crc, check_version, corruption};
 use crate::sst::TableId;
+use crate::sst::index::IndexLayout;
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Size of the footer in bytes.
 pub const FOOTER_BYTES: usize = size_of::<Layout>();
-/// Newest table format version that this build reads. It is written for tables with expiring entries.
-pub const TABLE_VERSION: u16 = 4;
-/// Oldest table format version that this build reads. It is written for tables without expiring entries.
+/// Newest table format version that this build reads. It is written for tables with a grouped index.
+pub const TABLE_VERSION: u16 = 5;
+/// The version of a table with a flat index and expiring entries.
+pub const TABLE_VERSION_TTL: u16 = 4;
+/// Oldest table format version that this build reads. It is written for all other tables.
 pub const TABLE_VERSION_NO_TTL: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKST";
 
@@ -89,6 +92,12 @@ pub struct Footer {
 }
 
 impl Footer {
+    /// Returns the layout of the index, which follows from the version.
+    #[inline]
+    pub fn index_layout(&self) -> IndexLayout {
+        if self.version > TABLE_VERSION_TTL { IndexLayout::Grouped } else { IndexLayout::Flat }
+    }
+
     /// Encodes the footer, including its checksum.
     pub fn encode(&self) -> [u8; FOOTER_BYTES] {
         let bytes_of = |range: &Range<u64>| range.end - range.start;

@@ -2,7 +2,8 @@
 //!
 //! An iterator reads 128 KiB chunks and bypasses the block cache, so that long scans do not evict hot blocks. Most user
 //! scans are short, however. An iterator that is given a cache therefore starts with 16 KiB chunks and uses the cache,
-//! until it has fetched 8 blocks that were not cached.
+//! until it has fetched 8 blocks that were not cached. It also takes the keys of large values from the index, if that
+//! has them, and reads such a value only on request.
 
 pub(crate) mod readahead;
 
@@ -46,6 +47,8 @@ pub struct TableIter<D: Disk, A: Readahead = !> {
     block_number: usize,
     /// Whether `block` lacks its value. See [`TableIter::release_large_value`].
     is_released: bool,
+    /// Whether a value whose head is in the index starts out released.
+    uses_heads: bool,
     /// Position of the current entry in `block`. `entry` and `key` hold the decoded entry and its encoded key.
     position: usize,
     entry: DecodedEntry,
@@ -92,6 +95,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             block: None,
             block_number: 0,
             is_released: false,
+            uses_heads: false,
             position: 0,
             entry: DecodedEntry::default(),
             key: KeyBuf::default(),
@@ -101,7 +105,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     }
 
     /// Creates an iterator positioned at the first record of `range` in `direction`. It reads the first blocks
-    /// through `cache`.
+    /// through `cache`. With a cache, any value may be [released](TableIter::is_released).
     ///
     /// The iterator stops only at a block boundary, so it can yield keys past the far end of `range`. The caller must
     /// check that bound.
@@ -119,7 +123,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         }
         let table = with_index(table).await?;
         let cache = cache.map(|cache| (cache, CACHED_BLOCKS_MAX));
-        let mut iter = TableIter { direction, cache, ..TableIter::from_block(table, 0) };
+        let mut iter = TableIter { direction, uses_heads: cache.is_some(), cache, ..TableIter::from_block(table, 0) };
         let start = Some(range.start.as_slice());
         let end = range.end.as_deref();
         // Iteration starts at `bound`. The `opposite` bound limits readahead to the blocks that the range needs.
@@ -185,17 +189,16 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Some(self.block.as_ref()?.buffer().slice(self.entry.value.clone()?))
     }
 
-    /// Frees the current value if it is large, and returns whether it did. The key stays readable, and the value reads
-    /// as empty until [`TableIter::restore_value`].
-    pub(crate) fn release_large_value(&mut self) -> bool {
-        let Some(block) = self.block.as_mut().filter(|block| block.count() == 1) else { return false };
-        let Some(value) = self.entry.value.as_mut().filter(|value| value.len() > LARGE_BLOCK_BYTES) else {
-            return false;
-        };
-        *block = block.truncated(value.start);
-        *value = 0..0;
-        self.is_released = true;
-        true
+    /// Frees the current value if it is large. The key stays readable, and the value reads as empty until
+    /// [`TableIter::restore_value`].
+    pub(crate) fn release_large_value(&mut self) {
+        if let Some(block) = self.block.as_mut().filter(|block| block.count() == 1)
+            && let Some(value) = self.entry.value.as_mut().filter(|value| value.len() > LARGE_BLOCK_BYTES)
+        {
+            *block = block.truncated(value.start);
+            *value = 0..0;
+            self.is_released = true;
+        }
     }
 
     /// Returns whether the current value is released.
@@ -203,11 +206,10 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         self.is_released
     }
 
-    /// Reads a released value again.
+    /// Reads a released value.
     pub(crate) async fn restore_value(&mut self) -> Result<(), StorageError> {
         self.next_block = Some(self.block_number);
-        self.buffer = (0, Bytes::new());
-        self.load_block().await.map(drop)
+        self.read_block().await.map(drop)
     }
 
     /// Advances by one record. Returns `false` at the end.
@@ -250,6 +252,20 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
 
     /// Moves to the first record, in iteration order, of the next block. Returns `false` at the end.
     async fn load_block(&mut self) -> Result<bool, StorageError> {
+        let number = self.next_block.filter(|_| self.uses_heads);
+        let Some((number, head)) = number.and_then(|number| Some((number, self.table.head(number)?))) else {
+            return self.read_block().await;
+        };
+        let record = Record { version: head.version, value: Some(&[]), expiry_ms: head.expiry_ms };
+        self.block = Some(Block::of_entry((head.key.0, &head.key.1), &record));
+        self.block_number = number;
+        self.next_block = self.block_after(number);
+        self.is_released = true;
+        Ok(self.enter_block())
+    }
+
+    /// Like [`TableIter::load_block`], but never leaves out a value.
+    async fn read_block(&mut self) -> Result<bool, StorageError> {
         // Free the old block first, because both may be large.
         self.block = None;
         self.is_released = false;
@@ -257,6 +273,11 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             self.block_number = handle.number;
             self.block = Some(block);
         }
+        Ok(self.enter_block())
+    }
+
+    /// Moves to the first record of `block` in iteration order. Returns `false` if there is no block.
+    fn enter_block(&mut self) -> bool {
         self.position = match (&self.block, self.direction) {
             (Some(block), Direction::Reverse) => block.count() - 1,
             _ => 0,
@@ -265,7 +286,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         self.key.set_suffix(0, prefix, None);
         self.block_key_prefix = decode_key(prefix).map_or(KeyPrefix::default(), KeyPrefix::of);
         self.decode_entry();
-        Ok(self.block.is_some())
+        self.block.is_some()
     }
 
     /// Makes `number` the block that [`TableIter::next_block`] returns.

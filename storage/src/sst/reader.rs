@@ -26,7 +26,7 @@ use crate::sst::context::{FileRef, MemoryBudget, TableContext};
 use crate::sst::filter::Filter;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section};
 use crate::sst::index::paged::PageDirectory;
-use crate::sst::index::{BlockHandle, Index, prefix, rebuild, shared_prefix_len};
+use crate::sst::index::{BlockHandle, Head, Index, OwnedKey, prefix, rebuild, shared_prefix_len};
 use crate::sst::properties::Properties;
 use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
 use crate::throttle::yield_budget::{LARGE_STEP_BYTES, yield_now};
@@ -449,7 +449,7 @@ impl<D: Disk> Table<D> {
         let bytes = handle.bytes as usize;
         let buf = DiskBuf::zeroed_in_steps(handle.offset as usize % ALIGN + bytes, LARGE_STEP_BYTES, yield_now).await;
         let read = self.disk.read_at(&self.file, handle.offset / ALIGN as u64 * ALIGN as u64, buf).await;
-        span_of(read, &self.path, handle.offset, bytes)
+        span_of(read, &self.path, handle.offset, handle.offset as usize % ALIGN, bytes)
     }
 
     /// Fails if another program has deleted the file. An open file stays readable, but only until the next start.
@@ -602,10 +602,14 @@ impl TableState {
     #[inline]
     pub fn index(&self) -> Option<Index<'_>> {
         let pinned = self.index.as_ref()?;
-        Some(
-            Index::new(&pinned.bytes, self.footer.blocks as usize, self.footer.shared_prefix_bytes)?
-                .with_aids(&pinned.aids),
-        )
+        Some(Index::of(&pinned.bytes, &self.footer)?.with_aids(&pinned.aids))
+    }
+    /// Returns the head of block `number` with its whole key, if the index is in memory and has one.
+    pub(crate) fn head(&self, number: usize) -> Option<Head> {
+        let mut head = self.index()?.head(number)?;
+        let shared = self.properties.smallest().1.get(..usize::from(self.footer.shared_prefix_bytes))?;
+        head.key.1.splice(..0, shared.iter().copied());
+        Some(head)
     }
     /// Returns up to `max` encoded keys that split the table into parts of about equal size.
     ///
@@ -616,7 +620,7 @@ impl TableState {
         let shared = smallest.get(..usize::from(self.footer.shared_prefix_bytes))?;
         let blocks = index.blocks();
         let parts = index.blocks().min(max + 1);
-        let whole = |(keyspace, rest): TreeKey<'_>| encoded_key((keyspace, &[shared, rest].concat()));
+        let whole = |(keyspace, rest): OwnedKey| encoded_key((keyspace, &[shared, &rest].concat()));
         (1..parts).map(|part| index.separator(part * blocks / parts).map(whole)).collect()
     }
 
@@ -733,7 +737,7 @@ impl AsRef<[u8]> for BufOwner {
     }
 }
 
-/// Reads `bytes` bytes at `offset` with one page-aligned read. The result is a slice of the whole read buffer.
+/// Reads `bytes` bytes at `offset` with one read of whole sectors. The result is a slice of the whole read buffer.
 pub(crate) async fn read_span<D: Disk>(
     disk: &D,
     file: &D::File,
@@ -741,19 +745,20 @@ pub(crate) async fn read_span<D: Disk>(
     offset: u64,
     bytes: usize,
 ) -> Result<Bytes, StorageError> {
-    let start = offset / ALIGN as u64 * ALIGN as u64;
-    let skip = (offset - start) as usize;
-    span_of(disk.read_at(file, start, DiskBuf::for_overwriting(skip + bytes)).await, path, offset, bytes)
+    let sector_bytes = disk.sector_bytes();
+    let skip = (offset % sector_bytes as u64) as usize;
+    let buf = DiskBuf::for_sectors((skip + bytes).next_multiple_of(sector_bytes));
+    span_of(disk.read_at(file, offset - skip as u64, buf).await, path, offset, skip, bytes)
 }
 
-/// Returns the `bytes` bytes at file offset `offset`, from a read that began at the start of that page.
+/// Returns the `bytes` bytes at file offset `offset`, from a read that began `skip` bytes earlier.
 fn span_of(
     (read, buf): (Result<usize, DiskError>, DiskBuf),
     path: &str,
     offset: u64,
+    skip: usize,
     bytes: usize,
 ) -> Result<Bytes, StorageError> {
-    let skip = offset as usize % ALIGN;
     let got = read.map_err(read_error)?;
     if got < skip + bytes {
         return Err(corruption(path, offset, format!("{bytes} bytes"), format!("{} bytes", got.saturating_sub(skip))));

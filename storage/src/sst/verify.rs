@@ -4,7 +4,9 @@ pub mod scrub;
 
 use crate::disk::Disk;
 use crate::error::{StorageError, corruption};
-use crate::key::decode_key;
+use crate::key::{Record, decode_key};
+use crate::sst::block::Block;
+use crate::sst::index::Head;
 use crate::sst::iter::TableIter;
 use crate::sst::properties::Properties;
 use crate::sst::reader::Table;
@@ -28,6 +30,9 @@ pub async fn verify_table<D: Disk>(table: &Arc<Table<D>>) -> Result<(), StorageE
     let mut encoded = Vec::new();
     while let Some((handle, block)) = iter.next_block().await? {
         let corrupt = |expected: &str| corruption(table.path(), handle.offset, expected, "inconsistent data");
+        if table.head(handle.number).is_some_and(|head| Some(head) != head_of(&block)) {
+            return Err(corrupt("the entry that the index describes"));
+        }
         let block = block.view().ok_or_else(|| corrupt("entries"))?;
         for at in 0..block.count() {
             let entry = block.entry(at).ok_or_else(|| corrupt("an entry"))?;
@@ -53,4 +58,10 @@ pub async fn verify_table<D: Disk>(table: &Arc<Table<D>>) -> Result<(), StorageE
         return Err(corruption(table.path(), table.footer().properties.range.start, expected, format!("{counted:?}")));
     }
     Ok(())
+}
+
+fn head_of(block: &Block) -> Option<Head> {
+    let Record { version, expiry_ms, value } = block.sole_record()?;
+    let (keyspace, key) = block.view()?.key(&block.entry(0)?)?;
+    Some(Head { key: (keyspace, key.to_vec()), version, expiry_ms, value_bytes: value?.len() as u64 })
 }

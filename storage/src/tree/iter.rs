@@ -9,7 +9,7 @@ use crate::cache::IterCache;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
-use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, Record, TreeKey, Value};
+use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, NEVER_MS, PageLimits, Record, TreeKey, Value};
 use crate::memtable::concurrent::{ConcurrentMemtable, ConcurrentMemtableIter};
 use crate::memtable::{Memtable, MemtableIter};
 use crate::sst::iter::TableIter;
@@ -116,8 +116,12 @@ impl<D: Disk, M: LocalIter> Source<D, M> {
         if let Source::Run(run) = self { run.table_iter() } else { None }
     }
 
-    fn release_large_value(&mut self) -> bool {
-        self.table_iter().is_some_and(TableIter::release_large_value)
+    fn release_large_value(&mut self) {
+        self.table_iter().into_iter().for_each(TableIter::release_large_value);
+    }
+
+    fn is_released(&mut self) -> bool {
+        self.table_iter().is_some_and(|iter| iter.is_released())
     }
 
     async fn next(&mut self) -> Result<bool, StorageError> {
@@ -157,6 +161,8 @@ pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
     valid: bool,
     /// Whether any source has released its value.
     has_released: bool,
+    /// A released value that expires at or before this log time is not needed, and stays empty.
+    skips_values_until_ms: Option<u64>,
 }
 
 impl<D: Disk> MergeIter<D> {
@@ -220,7 +226,22 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
             Direction::Forward => range.end.is_none(),
             Direction::Reverse => range.start.is_empty(),
         };
-        MergeIter { sources, direction, range, queue, started: false, is_unbounded, valid: false, has_released: false }
+        MergeIter {
+            sources,
+            direction,
+            range,
+            queue,
+            started: false,
+            is_unbounded,
+            valid: false,
+            has_released: false,
+            skips_values_until_ms: None,
+        }
+    }
+
+    /// Lets the large values that a page at `log_time_ms` does not return read as empty, which saves their reads.
+    pub(crate) fn for_page(self, limits: &PageLimits, log_time_ms: u64) -> MergeIter<D, M> {
+        MergeIter { skips_values_until_ms: Some(if limits.keys_only { NEVER_MS } else { log_time_ms }), ..self }
     }
 
     /// Advances to the next key. Returns false at the end. The iterator must not be used after an error.
@@ -228,7 +249,8 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         if !std::mem::replace(&mut self.started, true) {
             for (number, source) in self.sources.iter_mut().enumerate() {
                 source.next().await?;
-                self.has_released |= source.release_large_value();
+                source.release_large_value();
+                self.has_released |= source.is_released();
                 self.queue.push(QueuedSource { source: number, prefix: KeyPrefix::default(), same_key: false });
             }
             (0..self.queue.len()).rev().for_each(|position| self.sift_down(position, self.prefix_at(position)));
@@ -240,24 +262,24 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
                 self.sources[number].next().await?;
                 self.sift_down(position, self.prefix_at(position));
                 if position > 0 || self.queue.first().is_some_and(|head| head.source != number) {
-                    self.has_released |= self.sources[number].release_large_value();
+                    self.sources[number].release_large_value();
                 }
+                self.has_released |= self.sources[number].is_released();
             }
         }
         if self.update_valid() && self.has_released {
-            Box::pin(self.restore_head()).await?;
+            if let Some(iter) = self.released_head() {
+                Box::pin(iter.restore_value()).await?;
+            }
+            self.has_released = self.sources.iter_mut().any(Source::is_released);
         }
         Ok(self.valid)
     }
 
-    /// Reads the value of the head again if it was released.
-    async fn restore_head(&mut self) -> Result<(), StorageError> {
-        let head = self.queue.first().and_then(|head| self.sources[head.source].table_iter());
-        if let Some(iter) = head.filter(|iter| iter.is_released()) {
-            iter.restore_value().await?;
-        }
-        self.has_released = self.sources.iter_mut().filter_map(Source::table_iter).any(|iter| iter.is_released());
-        Ok(())
+    /// Returns the iterator at the head if its value is released, but needed.
+    fn released_head(&mut self) -> Option<&mut TableIter<D, M::Readahead>> {
+        let iter = self.sources[self.queue.first()?.source].table_iter().filter(|iter| iter.is_released())?;
+        self.skips_values_until_ms.is_none_or(|until_ms| iter.has_value(until_ms)).then_some(iter)
     }
 
     /// Synchronous fast path of [`MergeIter::next`]. Returns `None`, without advancing, if the step may have to wait.

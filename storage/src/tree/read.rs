@@ -1,82 +1,117 @@
 //! Point lookups, and the start of iterators.
 //!
-//! [`Reader::get`] is the reference implementation of a point lookup, so read it first. It checks the active memtable,
-//! the frozen memtables and the runs, newest first, and stops at the first record of the key.
-//!
-//! [`Reader::multi_get_cached`] is its fast path. It uses only memory, and either gives the same result or returns
-//! [`Lookup::NeedsIo`], after which the caller uses `get`. It runs each step for up to 32 keys at a time, so that CPU
-//! cache misses overlap.
+//! A lookup checks the active memtable, the frozen memtables and the runs, newest first, and stops at the first record
+//! of the key. [`Reader::multi_get`] does all that memory allows. It runs each step for up to 32 keys at a time, so
+//! that CPU cache misses overlap. A [`DiskGet`] continues at the block that was missing.
 
 use crate::disk::Disk;
+use crate::engine::EngineState;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange, Record, Value};
 use crate::memtable::Probe;
 use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::iter::{MergeIter, SkipCounters};
-use crate::tree::version::{LOOKUP_BATCH_KEYS, SearchState, Version};
+use crate::tree::version::{LOOKUP_BATCH_KEYS, ResumePoint, SearchState, Version};
 use crate::tree::{Lookup, LookupKey, Reader, TreeIter};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
+use std::rc::Rc;
+
+/// The rest of a lookup that needs the disk. It sees the tree as of the lookup's start.
+pub struct DiskGet<D: Disk> {
+    engine: Rc<EngineState<D>>,
+    version: Rc<Version<D>>,
+    resume: ResumePoint,
+    keyspace: KeyspaceId,
+    key: Box<[u8]>,
+    hash: u64,
+    log_time_ms: u64,
+}
+
+impl<D: Disk> DiskGet<D> {
+    /// Returns the key's value. For the errors, see [`Tree::get`](super::Tree::get).
+    pub async fn read(self) -> Result<Option<Value>, StorageError> {
+        let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
+        let key = LookupKey { keyspace: self.keyspace, key: &self.key, hash: self.hash };
+        let found = self.version.resume_get(self.resume, &cache, key).await?;
+        Ok(found.value().filter(|value| value.expiry_ms > self.log_time_ms))
+    }
+}
 
 impl<D: Disk> Reader<'_, D> {
     /// See [`Tree::get`](super::Tree::get).
-    #[inline]
     pub(super) fn get(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
     ) -> impl Future<Output = Result<Option<Value>, StorageError>> + use<D> {
-        let lookup_key = LookupKey::new(keyspace, key);
-        let is_owned = self.visibility.lookup_filter().as_ref().is_none_or(|owns| owns(lookup_key.tree_key()));
-        let memory = if is_owned { self.get_from_memtables(lookup_key) } else { Some(None) };
-        let engine = self.engine.clone();
-        let hash = lookup_key.hash;
-        let log_time_ms = self.visibility.log_time_ms();
-        // Copy the key and retain the version only if the memtables do not resolve the lookup.
-        let disk = memory.is_none().then(|| (self.levels.version(), Bytes::copy_from_slice(key)));
+        let mut found = None;
+        let mut misses = self.multi_get([LookupKey::new(keyspace, key)], |lookup| {
+            if let Lookup::Found { version, value, expiry_ms, .. } = lookup {
+                found = Some(Value { value: Bytes::copy_from_slice(value), version, expiry_ms });
+            }
+        });
         async move {
-            let Some((version, key)) = disk else { return Ok(memory.flatten()) };
-            let cache = CachedFetcher { cache: &engine.cache, fetcher: &engine.reads_in_flight };
-            let found = version.get(&cache, LookupKey { keyspace, key: &key, hash }).await?;
-            Ok(found.value().filter(|value| value.expiry_ms > log_time_ms))
+            match misses.pop() {
+                Some(miss) => miss.read().await,
+                None => Ok(found),
+            }
         }
     }
 
-    /// Looks up a key in the memtables. Returns `None` if they have no record of it, and `Some(None)` if it is deleted
-    /// or expired.
-    fn get_from_memtables(&self, key: LookupKey<'_>) -> Option<Option<Value>> {
-        let memtables = self.memtables.borrow();
-        let slot = memtables.active.get(key.tree_key(), key.hash).or_else(|| memtables.get_from_frozen(key))?;
-        Some(slot.as_of(self.visibility.log_time_ms()).to_value())
-    }
-
-    /// Looks up keys in the memtables, filters and block cache, and calls `on_result` once per key, in order.
+    /// Looks up keys in the memtables, filters and block cache, and calls `on_result` once per key, in order. Returns
+    /// the rest of each lookup whose result was [`Lookup::NeedsIo`], in the same order.
     ///
-    /// This fast path of [`Tree::get`](super::Tree::get) never waits: a key that needs the disk yields
-    /// [`Lookup::NeedsIo`]. The CPU cache misses of a batch overlap, so a key costs much less in a batch than alone.
+    /// The CPU cache misses of a batch overlap, so a key costs much less in a batch than alone.
     ///
     /// # Panics
     /// If `keys` or `on_result` writes to the tree.
+    pub fn multi_get<'k>(
+        &self,
+        keys: impl IntoIterator<Item = LookupKey<'k>>,
+        on_result: impl FnMut(Lookup<'_>),
+    ) -> Vec<DiskGet<D>> {
+        let mut misses = Vec::new();
+        self.look_up(keys.into_iter(), on_result, |key, resume| misses.push(self.disk_get(key, resume)));
+        misses
+    }
+
+    fn disk_get(&self, LookupKey { keyspace, key, hash }: LookupKey<'_>, resume: ResumePoint) -> DiskGet<D> {
+        let log_time_ms = self.visibility.log_time_ms();
+        let version = self.levels.version();
+        DiskGet { engine: self.engine.clone(), version, resume, keyspace, key: key.into(), hash, log_time_ms }
+    }
+
+    /// Like [`Reader::multi_get`], for a caller that will not wait for the disk.
     pub fn multi_get_cached<'k>(
         &self,
         keys: impl IntoIterator<Item = LookupKey<'k>>,
         on_result: impl FnMut(Lookup<'_>),
     ) {
-        let keys = keys.into_iter();
-        let max_keys = keys.size_hint().1;
+        self.look_up(keys.into_iter(), on_result, |_, _| {});
+    }
+
+    #[inline]
+    fn look_up<'k>(
+        &self,
+        keys: impl Iterator<Item = LookupKey<'k>>,
+        on_result: impl FnMut(Lookup<'_>),
+        on_miss: impl FnMut(LookupKey<'k>, ResumePoint),
+    ) {
         // Initializing the arrays for a full batch would dominate the cost of a single lookup.
-        match max_keys {
-            Some(1) => self.multi_get_batched::<1>(keys, on_result),
-            _ => self.multi_get_batched::<LOOKUP_BATCH_KEYS>(keys, on_result),
+        match keys.size_hint().1 {
+            Some(1) => self.look_up_batches::<1>(keys, on_result, on_miss),
+            _ => self.look_up_batches::<LOOKUP_BATCH_KEYS>(keys, on_result, on_miss),
         }
     }
 
     /// Looks up `N` keys at a time in three passes: prefetch the index slots, probe the index, and read the records.
     /// Keys that no memtable has continue in the tables.
-    fn multi_get_batched<'k, const N: usize>(
+    fn look_up_batches<'k, const N: usize>(
         &self,
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
+        mut on_miss: impl FnMut(LookupKey<'k>, ResumePoint),
     ) {
         let memtables = self.memtables.borrow();
         let active = &*memtables.active;
@@ -125,6 +160,9 @@ impl<D: Disk> Reader<'_, D> {
                 let cache = self.engine.cache.reader();
                 version.multi_get_cached(&cache, batch, &mut found);
                 for ((slot, found), key) in slots.iter().zip(&found).zip(batch) {
+                    if let SearchState::NeedsIo(resume) = *found {
+                        on_miss(*key, resume);
+                    }
                     on_result(match *slot {
                         Some(record) => in_memory(record, key),
                         None => found.lookup(log_time_ms),

@@ -53,7 +53,7 @@ pub(crate) enum SearchState<'c> {
     /// Found in a cached block, with the block's buffer if it has one of its own.
     Found(Record<'c>, Option<&'c bytes::Bytes>),
     /// The lookup needs a disk read, or must report an error.
-    NeedsIo,
+    NeedsIo(ResumePoint),
     /// Already found in a memtable, so the runs are not searched.
     InMemtable,
 }
@@ -242,13 +242,14 @@ impl<D: Disk> Version<D> {
     ) {
         for (number, run) in self.runs.iter().enumerate() {
             let filtered = self.checks_filter_first(number);
+            let needs_io = |block| SearchState::NeedsIo(ResumePoint { run: number, block });
             // Step 1: find each key's table in this run, and check its filter.
             let mut tables = [None; N];
             for ((key, found), table) in keys.iter().zip(found.iter_mut()).zip(&mut tables) {
                 if matches!(found, SearchState::Pending) {
                     match table_for(run, *key) {
                         Ok(hit) => *table = hit,
-                        Err(_) => *found = SearchState::NeedsIo,
+                        Err(_) => *found = needs_io(None),
                     }
                     if let Some(table) = table.filter(|_| filtered && N > 1) {
                         table.prefetch_filter(key.hash);
@@ -273,7 +274,7 @@ impl<D: Disk> Version<D> {
                 match block.and_then(|block| cache.get(table.cache_ref(), block)) {
                     Some(hit) => *slot = Some(hit.prefetched()),
                     None if !filtered && !table.may_contain(key.hash) => {}
-                    None => *found = SearchState::NeedsIo,
+                    None => *found = needs_io(block),
                 }
             }
             // Step 3: find a candidate entry in each block by its hash tag.
@@ -281,7 +282,7 @@ impl<D: Disk> Version<D> {
             for (((key, found), slot), entry) in keys.iter().zip(found.iter_mut()).zip(slots).zip(&mut entries) {
                 match slot.map(SlotRef::view) {
                     Some(Some(view)) => *entry = view.probe(key.hash).map(|at| (view, at)),
-                    Some(None) => *found = SearchState::NeedsIo,
+                    Some(None) => *found = needs_io(None),
                     None => {}
                 }
             }
@@ -335,14 +336,6 @@ impl<D: Disk> Version<D> {
             Err(_) => true,
         };
         self.runs.iter().any(may)
-    }
-
-    /// Looks up a key, and reads blocks from disk as needed.
-    pub(crate) async fn get(&self, cache: &impl BlockSource, key: LookupKey<'_>) -> Result<GetResult, StorageError> {
-        match self.get_cached(0, cache, key)? {
-            LookupStep::Done(found) => Ok(found),
-            LookupStep::NeedsIo(resume) => self.resume_get(resume, cache, key).await,
-        }
     }
 
     /// Looks up a key in memory, starting at run `from`. Stops at the first run that needs a disk read.
@@ -457,7 +450,8 @@ pub(super) async fn get_from_table<D: Disk>(
     let handle = match block.and_then(|block| table.index()?.handle(block)) {
         Some(handle) => handle,
         None => {
-            let handle = table.find_paged(cache, key.tree_key()).await?;
+            // The box keeps the future of every other lookup small.
+            let handle = Box::pin(table.find_paged(cache, key.tree_key())).await?;
             if let Some(found) = get_from_cached_block(table, cache, handle.number, key) {
                 return Ok(found);
             }
@@ -495,7 +489,7 @@ impl SearchState<'_> {
     pub(crate) fn lookup(&self, log_time_ms: u64) -> Lookup<'_> {
         match self {
             SearchState::Found(record, buffer) => Lookup::of(*record, log_time_ms, || *buffer),
-            SearchState::NeedsIo => Lookup::NeedsIo,
+            SearchState::NeedsIo(_) => Lookup::NeedsIo,
             SearchState::Pending | SearchState::InMemtable => Lookup::Absent,
         }
     }

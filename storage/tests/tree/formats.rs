@@ -1,5 +1,6 @@
 //! The formats of release 0.3 (`docs/operate/upgrades.md`): the WAL, SSTables and the manifest in
-//! `fixtures/release-0.3`, and the WAL with end markers in `fixtures/release-0.4`.
+//! `fixtures/release-0.3`, the WAL with end markers in `fixtures/release-0.4`, and a table with a grouped index in
+//! `fixtures/release-0.5`.
 //!
 //! The writers must produce these files byte for byte, and the readers must accept them. Never change a fixture. A test
 //! records a folder that does not exist and then fails, which is how a later release adds its own.
@@ -10,6 +11,7 @@ use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_storage::engine::EngineOptions;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::key::NEVER_MS;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions};
 use ringkv_wire::entry::{Entry, EntryKind};
@@ -69,7 +71,7 @@ fn assert_same_bytes(written: &FaultDisk, frozen: &Files) {
     assert_eq!(written.keys().collect::<Vec<_>>(), frozen.keys().collect::<Vec<_>>());
     for ((path, new), old) in written.iter().zip(frozen.values()) {
         let offset = new.iter().zip(old).position(|(new, old)| new != old);
-        assert!(new == old, "{path} differs from release 0.3 at offset {offset:?}; see docs/operate/upgrades.md");
+        assert!(new == old, "{path} differs from its fixture at offset {offset:?}; see docs/operate/upgrades.md");
     }
 }
 
@@ -120,6 +122,23 @@ fn lz4_tables_of_release_0_3_are_read() {
 #[test]
 fn zstd_tables_of_release_0_3_are_read() {
     check_tree("tree-zstd", Compression::Zstd);
+}
+
+#[test]
+fn grouped_index_is_written_and_read_as_in_release_0_5() {
+    let mut replica = Replica::new(FaultDisk::new(1));
+    for key in 0..40u8 {
+        let value = vec![key; if key == 35 { 20_000 } else { 300 }];
+        let expiry_ms = if key % 5 == 0 { 1_700_000_000_000 } else { NEVER_MS };
+        replica.write_with_expiry(1 + u32::from(key / 20), &[b'k', key / 8, key], Some(&value), expiry_ms);
+    }
+    replica.flush().expect("no disk faults are injected");
+    let frozen = fixture("../release-0.5/tree", &replica.disk);
+    assert_same_bytes(&replica.disk, &frozen);
+    let (_, table) = frozen.iter().find(|(path, _)| path.ends_with(".sst")).unwrap();
+    assert_eq!(table[table.len() - 128..][..6], *b"RKST\x05\0");
+    replica.reopen(block_on(disk_with(&frozen)).expect("cannot copy the fixture")).expect("cannot open the fixture");
+    replica.check();
 }
 
 fn entry(index: u64) -> Entry {

@@ -32,7 +32,6 @@ pub fn options(seed: u64) -> EngineOptions {
         cache_bytes: 64 << 10,
         caches_blocks: true,
         block_bytes: 512,
-        dense_block_bytes: None,
         runs_max: 3,
         table_bytes: 8 << 10,
         compression: Compression::Lz4,
@@ -66,7 +65,7 @@ pub fn open(disk: &FaultDisk, seed: u64) -> Result<Engine<FaultDisk>, StorageErr
 }
 
 pub fn open_with(disk: &FaultDisk, options: EngineOptions) -> Result<Engine<FaultDisk>, StorageError> {
-    block_on(Engine::open(disk.clone(), DIR, options))
+    block_on(Engine::open(disk.clone(), DIR, options)).inspect(Engine::allow_grouped_indexes)
 }
 
 /// A tree and its log. The log survives every crash and defines the expected contents of the tree.

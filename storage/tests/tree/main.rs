@@ -2,6 +2,7 @@
 
 mod basic;
 mod change_logs;
+mod disk_reads;
 mod failures;
 mod flush_boundaries;
 mod formats;

@@ -6,7 +6,7 @@ use ringkv_storage::sst::block::compression::{Compression, Compressor};
 use ringkv_storage::sst::block::{Block, TRAILER_BYTES};
 use ringkv_storage::sst::filter::Filter;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
-use ringkv_storage::sst::index::Index;
+use ringkv_storage::sst::index::{Index, IndexLayout};
 use ringkv_storage::sst::properties::Properties;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
@@ -22,13 +22,18 @@ pub fn sections(input: &[u8]) -> bool {
     let Some((claimed, section)) = input.split_first() else { return false };
     let claimed = usize::from(*claimed);
     let mut accepted = footer(section) | block(section);
-    if let Some(index) = Index::new(section, claimed, claimed as u16).filter(|index| index.verify(1 << 20)) {
-        for number in 0..index.blocks() {
-            assert!(index.handle(number).is_some_and(|handle| handle.end() <= 1 << 20));
-            assert!(index.separator(number).is_some());
+    for layout in [IndexLayout::Flat, IndexLayout::Grouped] {
+        if let Some(index) = Index::new(section, layout, claimed, claimed as u16).filter(|it| it.verify(1 << 20)) {
+            for number in 0..index.blocks() {
+                assert!(index.handle(number).is_some_and(|handle| handle.end() <= 1 << 20));
+                let (keyspace, separator) = index.separator(number).expect("each block has a separator");
+                let _ignored = index.head(number);
+                let key = [vec![0; claimed], separator].concat();
+                assert!(index.find((keyspace, &key)).is_some());
+            }
+            let _ignored = index.find((KEYSPACE, section));
+            accepted |= claimed > 0;
         }
-        let _ignored = index.find((KEYSPACE, section));
-        accepted |= claimed > 0;
     }
     if let Some(filter) = Filter::new(section, claimed as u32).filter(|filter| filter.verify()) {
         for hash in 0..64u64 {

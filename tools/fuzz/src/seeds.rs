@@ -14,7 +14,7 @@ use ringkv_storage::sst::TableId;
 use ringkv_storage::sst::block::BlockBuilder;
 use ringkv_storage::sst::block::compression::{Compression, Compressor};
 use ringkv_storage::sst::filter::FilterBuilder;
-use ringkv_storage::sst::index::IndexBuilder;
+use ringkv_storage::sst::index::{IndexBuilder, IndexLayout};
 use ringkv_storage::sst::properties::Properties;
 use ringkv_wire::command::{Action, Check, Condition, Step, TtlChange};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
@@ -270,6 +270,7 @@ pub fn identities() -> Vec<Vec<u8>> {
 pub fn sections() -> Vec<Vec<u8>> {
     let keys: [&[u8]; 3] = [b"a", b"bb", b"bc"];
     let mut index = IndexBuilder::default();
+    let mut grouped = IndexBuilder::default();
     let mut filter = FilterBuilder::default();
     let mut block = BlockBuilder::default();
     let mut properties = Properties::default();
@@ -277,6 +278,8 @@ pub fn sections() -> Vec<Vec<u8>> {
     for (at, key) in keys.iter().enumerate() {
         let key = (KeyspaceId(1), *key);
         index.add(previous, key, at as u64 * 100, 100);
+        grouped.add(previous, key, at as u64 * 4096, 100);
+        grouped.add_sole_value(key, 5, NEVER_MS, at << 14);
         filter.add(at as u64 * 0x1234_5678_9abc_def1);
         let expiry_ms = if at == 1 { 1_700_000_000_000 } else { NEVER_MS };
         let record = Record { expiry_ms, ..Record::new(5, Some(b"value")) };
@@ -300,7 +303,8 @@ pub fn sections() -> Vec<Vec<u8>> {
     let mut filtered = Vec::new();
     let partitions = filter.finish(&mut filtered);
     vec![
-        claimed(3, encoded(|out| index.finish(0, out))),
+        claimed(3, encoded(|out| index.finish(IndexLayout::Flat, 0, out))),
+        claimed(3, encoded(|out| grouped.finish(IndexLayout::Grouped, 0, out))),
         claimed(partitions as u8, filtered),
         claimed(1, encoded(|out| properties.encode(out))),
         claimed(

@@ -66,6 +66,8 @@ pub enum Feature {
     ClockReadings,
     /// A client's reports of the calls that it has refused. Each connection negotiates them.
     RefusalReports,
+    /// Tables of version 5, which a snapshot sends to other nodes.
+    GroupedIndexes,
 }
 
 impl Feature {
@@ -73,7 +75,11 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::Sweeps | Feature::MetaNotices | Feature::CachedReads => 13,
-            Feature::AbsentSince | Feature::PastOwners | Feature::ClockReadings | Feature::RefusalReports => 14,
+            Feature::AbsentSince
+            | Feature::PastOwners
+            | Feature::ClockReadings
+            | Feature::RefusalReports
+            | Feature::GroupedIndexes => 14,
         }
     }
 }

@@ -77,6 +77,7 @@ macro_rules! boxed_disk {
             fn free_bytes(&self) -> Option<u64>;
             fn total_bytes(&self) -> Option<u64>;
             fn extra_files_max(&self) -> usize;
+            fn sector_bytes(&self) -> usize;
         }
 
         impl<D: Disk> BoxedDisk for Adapter<D> {
@@ -97,6 +98,9 @@ macro_rules! boxed_disk {
             }
             fn extra_files_max(&self) -> usize {
                 self.0.extra_files_max()
+            }
+            fn sector_bytes(&self) -> usize {
+                self.0.sector_bytes()
             }
         }
     };
@@ -182,5 +186,6 @@ impl Disk for StoreDisk {
         fn free_bytes() -> Option<u64>;
         fn total_bytes() -> Option<u64>;
         fn extra_files_max() -> usize;
+        fn sector_bytes() -> usize;
     }
 }

@@ -39,8 +39,6 @@ use std::rc::Rc;
 
 /// Size of a WAL segment in the scratch directory. That WAL stays empty.
 const SCRATCH_SEGMENT_BYTES: u64 = 128 << 10;
-/// The block size of a store whose indexes take much of its memory.
-const DENSE_BLOCK_BYTES: usize = 16 << 10;
 /// Interval at which a store that cannot open looks for a shutdown request, ns.
 const STOP_POLL_NS: u64 = 100_000_000;
 
@@ -434,7 +432,6 @@ fn engine_options(limits: &StoreLimits, seed: u64) -> EngineOptions {
         table_bytes: limits.table_bytes,
         compression,
         bottommost_compression: limits.compression,
-        dense_block_bytes: Some(DENSE_BLOCK_BYTES),
         seed,
         version_bits,
         ..EngineOptions::default()

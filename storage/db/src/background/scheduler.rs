@@ -120,6 +120,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
     ) -> Option<Scheduler<D>> {
         let opening = async {
             let engine = Engine::open(disk, "", options.engine_options()).await?;
+            engine.allow_grouped_indexes();
             compact_while_fragmented(&engine.tree(TREE)).await;
             Ok(engine)
         };

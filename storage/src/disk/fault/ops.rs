@@ -5,7 +5,7 @@ use super::content::SECTOR_BYTES;
 use super::knobs::{Fault, OpKind};
 use super::state::{Change, State, parent};
 use super::testing::yield_once;
-use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
+use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode, SECTOR_BYTES_MIN};
 use crate::error::DiskError;
 use std::cell::RefCell;
 use std::io;
@@ -123,6 +123,7 @@ impl FaultDisk {
     async fn read(&self, kind: OpKind, file: &FaultFile, offset: u64, out: &mut [u8]) -> Result<usize, DiskError> {
         let fault = self.begin_op(kind, file.boot, &file.path).await?;
         let mut state = self.state.borrow_mut();
+        state.reads = (state.reads.0 + 1, state.reads.1 + out.len() as u64);
         let random = state.random_u64();
         let inside = state.below(out.len() as u64);
         let inode = state.inodes.entry(file.inode).or_default();
@@ -227,8 +228,13 @@ impl Disk for FaultDisk {
         Ok(self.state.borrow().inodes.get(&file.inode).map_or(0, |inode| inode.visible.size))
     }
 
+    fn sector_bytes(&self) -> usize {
+        SECTOR_BYTES_MIN
+    }
+
     async fn read_at(&self, file: &FaultFile, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
-        assert!(offset.is_multiple_of(ALIGN as u64), "{}: read at {offset} is not aligned", file.path);
+        let is_aligned = offset.is_multiple_of(SECTOR_BYTES_MIN as u64) && buf.len().is_multiple_of(SECTOR_BYTES_MIN);
+        assert!(is_aligned, "{}: read at {offset} is not aligned", file.path);
         let result = self.read(OpKind::Read, file, offset, &mut buf).await;
         (result, buf)
     }

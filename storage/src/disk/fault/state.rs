@@ -73,6 +73,8 @@ pub(super) struct State {
     pub(super) yields: u32,
     pub(super) least_free_bytes: u64,
     pub(super) changes: u64,
+    /// The number of reads, and their bytes.
+    pub(super) reads: (u64, u64),
     pub(super) crash_at: Option<u64>,
     pub(super) fail_at: Option<u64>,
     pub(super) down: bool,
@@ -118,6 +120,7 @@ impl State {
             yields: 0,
             least_free_bytes: u64::MAX,
             changes: 0,
+            reads: (0, 0),
             crash_at: None,
             fail_at: None,
             down: false,

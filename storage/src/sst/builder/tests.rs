@@ -31,7 +31,7 @@ fn footer_offsets_match_sections() {
     let read = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], footer.file_bytes, "t").unwrap();
     assert_eq!(read, footer);
     let part = |range: &std::ops::Range<u64>| &bytes[range.start as usize..range.end as usize];
-    let index = Index::new(part(&footer.index.range), footer.blocks as usize, footer.shared_prefix_bytes).unwrap();
+    let index = Index::of(part(&footer.index.range), &footer).unwrap();
     assert!(index.verify(footer.blocks_bytes));
     let mut seen = 0;
     for number in 0..index.blocks() {
@@ -51,7 +51,7 @@ fn footer_offsets_match_sections() {
 fn large_entry_gets_its_own_block() {
     let big = vec![1; 100_000];
     let (bytes, footer) = table(&[(b"a", Some(b"x")), (b"b", Some(&big)), (b"c", Some(b"")), (b"d", None)], 4096);
-    let index = Index::new(&bytes[footer.index.range.start as usize..], 3, footer.shared_prefix_bytes).unwrap();
+    let index = Index::of(&bytes[footer.index.range.start as usize..], &footer).unwrap();
     let counts: Vec<_> = (0..3)
         .map(|number| {
             let handle = index.handle(number).unwrap();
@@ -137,5 +137,5 @@ fn footer_detects_bit_flips_and_unsupported_version() {
     }
     let of_version = |version| Footer::decode(&Footer { version, ..footer.clone() }.encode(), footer.file_bytes, "t");
     assert!(matches!(of_version(1), Err(StorageError::ObsoleteVersion { got: 1, known: 2, .. })));
-    assert!(matches!(of_version(5), Err(StorageError::UnsupportedVersion { got: 5, known: 4, .. })));
+    assert!(matches!(of_version(6), Err(StorageError::UnsupportedVersion { got: 6, known: 5, .. })));
 }

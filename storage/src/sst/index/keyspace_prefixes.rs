@@ -48,7 +48,7 @@ impl SearchAids {
         SearchAids { interpolation: InterpolationTable::default(), keyspaces: keyspaces.into() }
     }
 
-    /// Returns an upper bound on the memory usage in bytes for `blocks` blocks. `is_mixed` means several keyspaces.
+    /// Returns an upper bound on the memory usage in bytes for `blocks` entries. `is_mixed` means several keyspaces.
     pub(crate) fn bytes_max(blocks: usize, is_mixed: bool) -> usize {
         // Each keyspace may need one extra prefix, for the block before its first separator.
         let prefixes = if is_mixed { blocks + blocks / BLOCKS_MIN } else { 0 };
@@ -87,10 +87,10 @@ struct KeyspacePrefixes {
 impl KeyspacePrefixes {
     /// Builds the array for the blocks `numbers`, whose separators share a keyspace. Returns `None` for a single block.
     async fn new(index: &Index<'_>, numbers: Range<usize>, yielder: &mut YieldBudget) -> Option<KeyspacePrefixes> {
-        let (keyspace, smallest) = index.separator(numbers.start)?;
+        let (keyspace, smallest) = index.entry_key(numbers.start)?;
         // If the first separator is not empty, smaller keys of this keyspace are in the previous block.
         let first_block = if smallest.is_empty() { numbers.start } else { numbers.start.checked_sub(1)? };
-        let separator = |number| index.separator(number).map_or(&[][..], |(_, key)| key);
+        let separator = |number| index.entry_key(number).map_or(&[][..], |(_, key)| key);
         let rest = first_block + 1..numbers.end;
         let lowest = separator(rest.clone().next()?);
         let highest = separator(rest.end - 1);

@@ -1,6 +1,7 @@
 //! Paged lookups in an index that is not pinned in memory.
 //!
-//! A lookup reads two pages through the block cache: one page of prefixes and one page of entries.
+//! A lookup reads two pages through the block cache: one page of prefixes and one page of entries. In a grouped
+//! index, it also reads the pages of its group's record.
 //!
 //! On disk, the index section has only one checksum, so it must be read and verified in full once. That read builds a
 //! [`PageDirectory`], which keeps a checksum for each page and the first prefix of each prefix page. The directory
@@ -12,7 +13,10 @@ use crate::error::{StorageError, corruption};
 use crate::key::TreeKey;
 use crate::sst::block::Block;
 use crate::sst::context::MemoryBudget;
-use crate::sst::index::{BlockHandle, ENTRY_BYTES, Index, PREFIX_BYTES, handle_in_page, search_prefix_page};
+use crate::sst::index::group::GROUP_BLOCKS;
+use crate::sst::index::{
+    BlockHandle, ENTRY_BYTES, Index, IndexEntry, IndexLayout, PREFIX_BYTES, entry_in_page, search_prefix_page,
+};
 use crate::sst::reader::Table;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
@@ -27,10 +31,11 @@ const _: () = assert!(PAGE_BYTES.is_multiple_of(PREFIX_BYTES) && PAGE_BYTES.is_m
 
 /// The in-memory top level of a paged index.
 pub(crate) struct PageDirectory {
-    blocks: usize,
+    entries: usize,
+    section_bytes: usize,
     /// The first prefix of each prefix page.
     first_prefixes: Box<[u64]>,
-    /// CRC-32C of each prefix page, followed by those of the entry pages.
+    /// CRC-32C of each prefix page, followed by those of the entry pages and of the pages with records.
     checksums: Box<[u32]>,
     /// The keyspace of all separators. If there is no single one, lookups need the full index.
     keyspace: Option<KeyspaceId>,
@@ -39,27 +44,39 @@ pub(crate) struct PageDirectory {
 impl PageDirectory {
     /// Builds the directory from a verified `index` and the bytes of its section.
     pub fn new(index: &Index<'_>, section: &[u8]) -> PageDirectory {
-        let blocks = index.blocks();
-        let first_prefixes = index.prefixes.iter().step_by(PREFIXES_PER_PAGE).map(|prefix| prefix.get()).collect();
-        let mut directory =
-            PageDirectory { blocks, first_prefixes, checksums: Box::default(), keyspace: index.keyspace() };
+        let mut directory = PageDirectory {
+            entries: index.entries.len(),
+            section_bytes: section.len(),
+            first_prefixes: index.prefixes.iter().step_by(PREFIXES_PER_PAGE).map(|prefix| prefix.get()).collect(),
+            checksums: Box::default(),
+            keyspace: index.keyspace(),
+        };
+        let record_bytes = if index.layout == IndexLayout::Grouped { index.keys.len() } else { 0 };
+        let pages = directory.first_record_page() + record_bytes.div_ceil(PAGE_BYTES);
         let sum = |page| crc32c::crc32c(section.get(directory.page_range(page)).unwrap_or_default());
-        directory.checksums = (0..directory.prefix_pages() + blocks.div_ceil(ENTRIES_PER_PAGE)).map(sum).collect();
+        directory.checksums = (0..pages).map(sum).collect();
         directory
     }
 
     fn prefix_pages(&self) -> usize {
-        self.blocks.div_ceil(PREFIXES_PER_PAGE)
+        self.entries.div_ceil(PREFIXES_PER_PAGE)
     }
 
-    /// Returns the byte range of `page` within the index section. Prefix pages are numbered before entry pages.
+    fn first_record_page(&self) -> usize {
+        self.prefix_pages() + self.entries.div_ceil(ENTRIES_PER_PAGE)
+    }
+
+    /// Returns the byte range of `page` within the index section. Each of the section's 3 parts begins a new page.
     fn page_range(&self, page: usize) -> Range<usize> {
-        let prefixes_end = self.blocks * PREFIX_BYTES;
-        let (start, end) = match page.checked_sub(self.prefix_pages()) {
-            None => (page * PAGE_BYTES, prefixes_end),
-            Some(page) => (prefixes_end + page * PAGE_BYTES, prefixes_end + self.blocks * ENTRY_BYTES),
+        let prefixes_end = self.entries * PREFIX_BYTES;
+        let entries_end = prefixes_end + self.entries * ENTRY_BYTES;
+        let (first_page, part) = match page {
+            _ if page < self.prefix_pages() => (0, 0..prefixes_end),
+            _ if page < self.first_record_page() => (self.prefix_pages(), prefixes_end..entries_end),
+            _ => (self.first_record_page(), entries_end..self.section_bytes),
         };
-        start..end.min(start + PAGE_BYTES)
+        let start = part.start + (page - first_page) * PAGE_BYTES;
+        start..part.end.min(start + PAGE_BYTES)
     }
 
     /// Returns the page that holds the last prefix not greater than `target`.
@@ -67,9 +84,9 @@ impl PageDirectory {
         self.first_prefixes.partition_point(|first| *first <= target).saturating_sub(1)
     }
 
-    /// Returns the page that holds the entry of `block`.
-    fn entry_page_for(&self, block: usize) -> usize {
-        self.prefix_pages() + block / ENTRIES_PER_PAGE
+    /// Returns the page that holds entry `number`.
+    fn entry_page_for(&self, number: usize) -> usize {
+        self.prefix_pages() + number / ENTRIES_PER_PAGE
     }
 }
 
@@ -131,7 +148,7 @@ impl<D: Disk> Table<D> {
         number.map_or_else(|| Err(self.missing_block_error(0)), |number| table.block_handle(number))
     }
 
-    /// Runs the two-page search. `with_page` passes a page to a visitor, or returns `None` if the page is unavailable.
+    /// Runs the search. `with_page` passes a page to a visitor, or returns `None` if the page is unavailable.
     fn search_pages(
         &self,
         key: TreeKey<'_>,
@@ -151,15 +168,40 @@ impl<D: Disk> Table<D> {
             is_equal.then(|| key.1.len().saturating_sub(usize::from(self.footer().shared_prefix_bytes)));
         let number = page * PREFIXES_PER_PAGE + at_prefix;
         let page = directory.entry_page_for(number);
-        let mut handle = None;
-        if with_page(page, &mut |bytes| {
-            handle = handle_in_page(bytes, number % ENTRIES_PER_PAGE, number, tie_key_bytes)
-        })
-        .is_none()
-        {
+        let mut entry = None;
+        let mut visit = |bytes: &[u8]| entry = entry_in_page(bytes, number % ENTRIES_PER_PAGE, tie_key_bytes);
+        if with_page(page, &mut visit).is_none() {
             return PagedLookup::NeedsPage(page);
         }
-        // No handle means a prefix tie that only the whole separators can break.
+        match (entry, self.footer().index_layout()) {
+            // Only the whole separators can break this tie of the prefixes.
+            (None, _) => PagedLookup::NeedsFullIndex,
+            (Some(entry), IndexLayout::Flat) => PagedLookup::Found(entry.handle(number)),
+            (Some(entry), IndexLayout::Grouped) => self.search_record(key, directory, (number, entry), with_page),
+        }
+    }
+
+    /// Continues [`Table::search_pages`] in the record of group `number`.
+    fn search_record(
+        &self,
+        key: TreeKey<'_>,
+        directory: &PageDirectory,
+        (number, entry): (usize, IndexEntry),
+        with_page: impl Fn(usize, &mut dyn FnMut(&[u8])) -> Option<()>,
+    ) -> PagedLookup {
+        let range = entry.group_range();
+        let mut bytes = Vec::new();
+        for at in range.start / PAGE_BYTES..range.end.div_ceil(PAGE_BYTES) {
+            let page = directory.first_record_page() + at;
+            let part = range.start.saturating_sub(at * PAGE_BYTES)..PAGE_BYTES.min(range.end - at * PAGE_BYTES);
+            if with_page(page, &mut |all| bytes.extend(all.get(part.clone()).unwrap_or_default())).is_none() {
+                return PagedLookup::NeedsPage(page);
+            }
+        }
+        let rest = key.1.get(usize::from(self.footer().shared_prefix_bytes)..).unwrap_or_default();
+        let handle = entry
+            .group(number, self.footer().blocks as usize, &bytes)
+            .and_then(|group| BlockHandle::in_group(&group, number * GROUP_BLOCKS + group.find((key.0, rest))?));
         handle.map_or(PagedLookup::NeedsFullIndex, PagedLookup::Found)
     }
 

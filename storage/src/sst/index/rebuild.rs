@@ -5,6 +5,7 @@
 
 use crate::disk::{ALIGN, Disk};
 use crate::error::StorageError;
+use crate::key::Record;
 use crate::sst::block::{STORED_BYTES_MAX, find_block_len};
 use crate::sst::index::{BlockHandle, IndexBuilder};
 use crate::sst::reader::Table;
@@ -17,7 +18,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Initial size in bytes of the window that is searched for a block's end. Most blocks are shorter.
 const SEARCH_WINDOW_BYTES: usize = 64 << 10;
 
-/// Rebuilds the index section of `table` in the current layout.
+/// Rebuilds the index section of `table`.
 ///
 /// Returns `None` if a block is corrupt too, or if the result does not match the checksum in the footer.
 pub(crate) async fn index<D: Disk>(table: &Table<D>) -> Result<Option<Vec<u8>>, StorageError> {
@@ -35,9 +36,12 @@ pub(crate) async fn index<D: Disk>(table: &Table<D>) -> Result<Option<Vec<u8>>, 
         let before = before.replace(last);
         let before = before.as_ref().map(|(keyspace, key)| (*keyspace, &key[..]));
         index.add(before, (first.0, &first.1), offset, handle.bytes as usize);
+        if let Some(Record { version, expiry_ms, value: Some(value) }) = block.sole_record() {
+            index.add_sole_value((first.0, &first.1), version, expiry_ms, value.len());
+        }
     }
     let mut section = Vec::new();
-    index.finish(footer.shared_prefix_bytes, &mut section);
+    index.finish(footer.index_layout(), footer.shared_prefix_bytes, &mut section);
     let is_as_written = footer.id.checksum(footer.index.range.start, &section) == footer.index.crc;
     Ok(is_as_written.then_some(section))
 }
@@ -89,7 +93,7 @@ mod tests {
     use super::*;
     use crate::disk::fault::{FaultDisk, block_on};
     use crate::sst::block::compression::Compression;
-    use crate::sst::iter::tests::{Entries, entries, table, table_on};
+    use crate::sst::iter::tests::{Entries, entries, grouped_table_on, table, table_on};
     use proptest::prelude::*;
 
     proptest! {
@@ -103,6 +107,18 @@ mod tests {
             let rebuilt = block_on(index(&table)).unwrap();
             prop_assert_eq!(rebuilt.as_deref(), Some(&written[..]));
         }
+    }
+
+    #[test]
+    fn grouped_index_is_rebuilt_with_its_heads() {
+        let value = |n: u32| vec![n as u8; [20_000, 40, 700, 2 << 20][n as usize % if n < 8 { 4 } else { 3 }]];
+        let entries: Entries =
+            (0..200u32).map(|n| ((KeyspaceId(n / 90), n.to_be_bytes().to_vec()), (1, Some(value(n))))).collect();
+        let table = grouped_table_on(&FaultDisk::new(1), &entries);
+        assert_eq!((0..200).filter_map(|number| table.head(number)).count(), 68);
+        block_on(crate::sst::verify::verify_table(&table)).unwrap();
+        let written = block_on(table.section_bytes(&table.footer().index)).unwrap();
+        assert_eq!(block_on(index(&table)).unwrap().as_deref(), Some(&written[..]));
     }
 
     /// The first values exceed the read size and consist of zeros, which resemble trailers. Many small values follow.

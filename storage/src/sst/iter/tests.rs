@@ -5,7 +5,7 @@ use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use crate::key::encode_key;
 use crate::sst::TableId;
 use crate::sst::block::compression::Compression;
-use crate::sst::builder::TableBuilder;
+use crate::sst::builder::{Grouping, TableBuilder};
 use crate::sst::context::{ObsoleteFiles, TableContext};
 use crate::sst::iter::readahead::AsyncReadahead;
 use crate::sst::reader::find_in;
@@ -46,6 +46,11 @@ pub fn table(entries: &Entries, compression: Compression) -> Arc<Table<FaultDisk
 
 pub fn table_on(disk: &FaultDisk, entries: &Entries, compression: Compression) -> Arc<Table<FaultDisk>> {
     table_from_builder(disk, entries, TableBuilder::new(ID, 512, compression))
+}
+
+/// Like [`table_on`], with a grouped index.
+pub fn grouped_table_on(disk: &FaultDisk, entries: &Entries) -> Arc<Table<FaultDisk>> {
+    table_from_builder(disk, entries, TableBuilder::new(ID, 512, Compression::Lz4).with_grouping(Grouping::Always))
 }
 
 pub const ID: TableId = TableId([9; 16]);
@@ -171,10 +176,10 @@ fn check_fails_only_at_unreadable_block<A: Readahead>(cache: A::Cache) {
     assert_eq!(table.index().map(|index| index.blocks()), Some(200));
     let bad = handle(100).offset..handle(100).end();
     assert!(disk.set_bad_range("t", bad.clone()));
-    let page_bytes = ALIGN as u64;
+    let sector_bytes = disk.sector_bytes() as u64;
     let readable = |number: usize| {
-        let from = handle(number).offset / page_bytes * page_bytes;
-        let to = handle(number).end().next_multiple_of(page_bytes);
+        let from = handle(number).offset / sector_bytes * sector_bytes;
+        let to = handle(number).end().next_multiple_of(sector_bytes);
         to <= bad.start || from >= bad.end
     };
     // Returns the number of keys that a scan yields, and whether the scan ends with an error.

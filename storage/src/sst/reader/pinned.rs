@@ -45,7 +45,8 @@ pub(crate) struct PinnedFilter {
 /// Returns the memory in bytes that pinning the index takes, including its [`SearchAids`] and [`BlockSlots`].
 pub(crate) fn index_bytes(footer: &Footer, is_mixed: bool) -> usize {
     let blocks = footer.blocks as usize;
-    bytes_of(&footer.index) + SearchAids::bytes_max(blocks, is_mixed) + BlockSlots::bytes(blocks)
+    let entries = footer.index_layout().entries(blocks);
+    bytes_of(&footer.index) + SearchAids::bytes_max(entries, is_mixed) + BlockSlots::bytes(blocks)
 }
 
 /// Returns the memory in bytes that pinning the filter takes.
@@ -81,7 +82,7 @@ impl<D: Disk> SectionLoader<'_, D> {
     /// Builds the search aids for the already verified index `bytes`, and charges the index to `budget`.
     pub async fn pin_index(&self, bytes: Mapped, budget: &MemoryBudget) -> PinnedIndex {
         let reservation = budget.reserve(index_bytes(self.footer, self.is_multi_keyspace));
-        let aids = match parse_index(&bytes, self.footer) {
+        let aids = match Index::of(&bytes, self.footer) {
             // The box keeps the future of every lookup small.
             Some(index) => Box::pin(SearchAids::new(&index)).await,
             None => SearchAids::default(),
@@ -125,7 +126,7 @@ impl<D: Disk> SectionLoader<'_, D> {
 
 /// Like [`Index::verify`], but yields regularly.
 async fn is_valid_index(bytes: &[u8], footer: &Footer) -> bool {
-    let Some(index) = parse_index(bytes, footer) else { return false };
+    let Some(index) = Index::of(bytes, footer) else { return false };
     let mut yielder = YieldBudget::default();
     for from in (0..index.blocks()).step_by(STEP_BLOCKS) {
         if from > 0 {
@@ -136,8 +137,4 @@ async fn is_valid_index(bytes: &[u8], footer: &Footer) -> bool {
         }
     }
     index.blocks() > 0
-}
-
-fn parse_index<'m>(bytes: &'m [u8], footer: &Footer) -> Option<Index<'m>> {
-    Index::new(bytes, footer.blocks as usize, footer.shared_prefix_bytes)
 }

@@ -63,7 +63,8 @@ impl<D: Disk> Compactor<'_, D> {
         let mut iter = live.iter(KeyRange::all());
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
         let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
-        let block_bytes = self.engine.options.dense_block_bytes.unwrap_or(self.engine.options.block_bytes);
+        // A larger block has only one entry, even in the tables to which release 0.4 gave 4 times the usual block size.
+        let shared_bytes_max = 8 * self.engine.options.block_bytes;
         let mut hidden_bytes = 0;
         let mut hidden_entries = 0;
         let mut matches = vec![0_u64; older.len()];
@@ -78,7 +79,7 @@ impl<D: Disk> Compactor<'_, D> {
                 let block = table.index().and_then(|index| index.handle(index.find(key.tree_key())?));
                 let has_filter = table.filter().is_some();
                 hidden_entries += u64::from(has_filter);
-                let is_large = |bytes: u32| has_filter && bytes as usize > 2 * block_bytes;
+                let is_large = |bytes: u32| has_filter && bytes as usize > shared_bytes_max;
                 if let Some(block) = block.filter(|block| is_large(block.bytes)) {
                     hidden_bytes += u64::from(block.bytes);
                     break;

@@ -128,7 +128,7 @@ impl<D: Disk> Reader<'_, D> {
         let sources = [Source::Memtable(excerpt)].into_iter().chain(runs).enumerate();
         let sources = sources.filter_map(|(at, source)| is_used(at).then_some(source)).collect();
         Page {
-            merge: MergeIter::from_sources(sources, range, limits.direction()),
+            merge: MergeIter::from_sources(sources, range, limits.direction()).for_page(&limits, log_time_ms),
             first_key: limits.first_key(start, end).map(<[u8]>::to_vec),
             excerpt_end,
             selector: RowSelector::new(self, &version, limits),
@@ -243,7 +243,7 @@ impl LocalIter for Excerpt {
 
 impl<D: Disk> IterCache for EngineState<D> {
     fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block> {
-        self.cache.with_block(table, number, Block::from_view)
+        self.cache.owned_block(table, number)
     }
 
     fn put_block(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {

@@ -57,7 +57,7 @@ fn build_fixture() -> Fixture {
 fn layout(bytes: &[u8]) -> Layout {
     let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, "").expect("footer is valid");
     let section = &bytes[footer.index.range.start as usize..footer.index.range.end as usize];
-    let index = Index::new(section, footer.blocks as usize, footer.shared_prefix_bytes).expect("index is valid");
+    let index = Index::of(section, &footer).expect("index is valid");
     let handle = |n| index.handle(n).expect("block exists");
     let blocks = (0..index.blocks()).map(|n| handle(n).offset as usize..handle(n).end() as usize).collect();
     Layout { footer, blocks }

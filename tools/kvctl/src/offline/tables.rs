@@ -278,7 +278,7 @@ impl OpenTable {
             let (keyspace, suffix) = self.table.index()?.separator(block)?;
             // The index omits the prefix that all keys of the table share.
             let shared = properties.smallest().1.get(..usize::from(self.footer.shared_prefix_bytes))?;
-            Some(display_key((keyspace, &[shared, suffix].concat())))
+            Some(display_key((keyspace, &[shared, &suffix].concat())))
         };
         let from = separator(block).filter(|_| block > 0);
         (

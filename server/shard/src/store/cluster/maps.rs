@@ -8,7 +8,7 @@ use ringkv_core::spreading::{OFFERS, Spreading};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
-use ringkv_wire::protocol::check_member;
+use ringkv_wire::protocol::{Feature, check_member};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ShardInfo};
 use std::sync::Arc;
 
@@ -151,8 +151,11 @@ impl ClusterHandler<'_> {
         true
     }
 
-    /// Passes the store's map to the network layer and to the node.
+    /// Passes the store's map to the engine, to the network layer and to the node.
     pub(crate) fn follow_map(&mut self) {
+        if self.env.map.has_feature(Feature::GroupedIndexes) {
+            self.env.engine.allow_grouped_indexes();
+        }
         let me = self.env.config.id;
         let shards = self.env.map.shards_on(me).filter(|_| !self.env.is_awaiting_reset());
         let peers = shards.flat_map(ShardInfo::stores).filter(|&store| store != me).collect();

@@ -2,7 +2,7 @@ use super::*;
 use crate::cache::BlockCache;
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::sst::block::compression::Compression;
-use crate::sst::iter::tests::{Entries, entries, key, table, table_on};
+use crate::sst::iter::tests::{Entries, entries, grouped_table_on, key, table, table_on};
 use crate::sst::reader::pinned::Pinning;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ fn probes(entries: &Entries) -> Vec<(KeyspaceId, Vec<u8>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
-    fn paged_lookup_matches_pinned_index(entries in entries(), more in prop::collection::vec(key(), 1..60), kept in any::<bool>()) {
-        let pinned = table(&entries, Compression::Lz4);
+    fn paged_lookup_matches_pinned_index(entries in entries(), more in prop::collection::vec(key(), 1..60), kept in any::<bool>(), is_grouped in any::<bool>()) {
+        let pinned = if is_grouped { grouped_table_on(&FaultDisk::new(1), &entries) } else { table(&entries, Compression::Lz4) };
         let paged = unpinned(&pinned);
         let cache = BlockCache::new(if kept { 1 << 20 } else { 0 });
         for (keyspace, key) in probes(&entries).iter().chain(&more) {
@@ -111,4 +111,20 @@ fn index_corrupted_before_first_read_is_rebuilt() {
     let got = block_on(table.find_paged(&BlockCache::new(0), (KeyspaceId(1), b"000500")));
     assert_eq!(got.expect("found").number, 50);
     assert!(table.is_degraded() && !table.is_corrupt());
+}
+
+#[test]
+fn records_of_a_grouped_index_are_read_per_page() {
+    let pinned = grouped_table_on(&FaultDisk::new(1), &multi_page_entries());
+    let paged = unpinned(&pinned);
+    assert_eq!(paged.page_directory().unwrap().checksums.len(), 1 + 1 + 3);
+    let cache = BlockCache::new(8 << 20);
+    for (keyspace, key) in &probes(&multi_page_entries()) {
+        let key = (*keyspace, key.as_slice());
+        let expected = pinned.block_handle(pinned.index().unwrap().find(key).unwrap()).ok();
+        assert_eq!(
+            (block_on(paged.find_paged(&cache, key)).ok(), paged.find_cached(&cache, key)),
+            (expected, expected)
+        );
+    }
 }

@@ -90,8 +90,9 @@ impl InPlaceReader {
             let iter: RunIter<D> = RunIter::new(run.clone(), self.range.clone(), limits.direction());
             sources.push(Source::Run(Box::new(iter.with_cache(cache))));
         }
-        let mut merge = MergeIter::from_sources(sources, self.range.clone(), limits.direction());
         let mut selector = RowSelector::new(&tree.reader(), &version, limits);
+        let merge = MergeIter::from_sources(sources, self.range.clone(), limits.direction());
+        let mut merge = merge.for_page(&limits, selector.log_time_ms);
         let next = self.select_rows(&mut merge, &mut selector, limits.first_key(start, end), on_row)?;
         selector.record_skips();
         Ok(next)

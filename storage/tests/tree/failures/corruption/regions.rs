@@ -99,8 +99,7 @@ pub fn of_table(bytes: &[u8]) -> Regions {
     let mut regions = Regions::default();
     let section = |range: &Range<u64>| range.start as usize..range.end as usize;
     let index_range = section(&footer.index.range);
-    let index = Index::new(&bytes[index_range.clone()], footer.blocks as usize, footer.shared_prefix_bytes)
-        .expect("invalid index");
+    let index = Index::of(&bytes[index_range.clone()], &footer).expect("invalid index");
     for handle in (0..index.blocks()).map(|number| index.handle(number).expect("invalid block handle")) {
         block(bytes, handle.offset as usize..handle.end() as usize, &mut regions);
     }

@@ -53,6 +53,10 @@ impl Disk for FlawedDisk {
         self.inner.size(&file.inner).await
     }
 
+    fn sector_bytes(&self) -> usize {
+        self.inner.sector_bytes()
+    }
+
     async fn read_at(&self, file: &FlawedFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         self.inner.read_at(&file.inner, offset, buf).await
     }

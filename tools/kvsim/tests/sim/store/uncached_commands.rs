@@ -34,7 +34,7 @@ fn compare_and_set((key, version): (Bytes, u64)) -> SessionCommand {
 }
 
 #[test]
-fn read_or_validation_looks_up_only_its_misses_again_and_each_once() {
+fn read_or_validation_reads_only_its_misses_and_each_once() {
     let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..StoreLimits::default() };
     let harness = Setup { limits, ..Setup::static_map() }.start();
     let mut keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
@@ -51,15 +51,12 @@ fn read_or_validation_looks_up_only_its_misses_again_and_each_once() {
     };
     let read = call_all(&harness, keys[..20].iter().map(get).collect()).into_iter().filter_map(version);
     assert_eq!(read.collect::<Vec<_>>(), versions[..20]);
-    assert_eq!(
-        ["reads", "reads_from_disk", "lookups_repeated"].map(|name| harness.cluster.running_counter(name)),
-        [20, 1, 1]
-    );
+    assert_eq!(["reads", "reads_from_disk"].map(|name| harness.cluster.running_counter(name)), [20, 1]);
 
     let payload = encode_request(&vec![(keys[200].clone(), Observation::Version(versions[200])); 1_000]);
     let query = Query { shard: SHARD, keyspace: KEYSPACE, kind: QueryKind::Validate, payload };
     call_all(&harness, vec![SessionCommand::Query(query)]);
-    assert_eq!(["validations", "lookups_repeated"].map(|name| harness.cluster.running_counter(name)), [1, 2]);
+    assert_eq!(["validations", "reads_from_disk"].map(|name| harness.cluster.running_counter(name)), [1, 2]);
 }
 
 #[test]

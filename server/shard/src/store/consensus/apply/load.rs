@@ -13,13 +13,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringkv_core::command::{Stored, reads};
 use ringkv_storage::error::StorageError;
-use ringkv_storage::tree::{Lookup, LookupKey, Tree};
+use ringkv_storage::tree::{DiskGet, Lookup, LookupKey, Tree};
 use ringkv_wire::command::Command;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 
 /// Maximum number of concurrent lookups of one task.
-pub(in crate::store::consensus) const CONCURRENT_GETS_MAX: usize = 16;
+pub(in crate::store::consensus) const CONCURRENT_GETS_MAX: usize = 64;
 
 /// A key that commands read, with the length up to which they need its value.
 pub(super) struct Wanted {
@@ -107,14 +107,12 @@ impl Wanted {
     }
 }
 
-/// Returns the `wanted` keys that memory does not have.
-pub(super) fn uncached(tree: &Tree<StoreDisk>, mut wanted: Vec<Wanted>) -> Vec<Wanted> {
+/// Returns the `wanted` keys that memory does not have, each with the rest of its lookup.
+pub(super) fn uncached(tree: &Tree<StoreDisk>, wanted: Vec<Wanted>) -> Vec<(Wanted, DiskGet<StoreDisk>)> {
     let mut needs_io = Vec::with_capacity(wanted.len());
-    tree.reader()
-        .multi_get_cached(wanted.iter().map(Wanted::lookup_key), |found| needs_io.push(found == Lookup::NeedsIo));
-    let mut needs_io = needs_io.into_iter();
-    wanted.retain(|_| needs_io.next() == Some(true));
-    wanted
+    let keys = wanted.iter().map(Wanted::lookup_key);
+    let gets = tree.reader().multi_get(keys, |found| needs_io.push(found == Lookup::NeedsIo));
+    wanted.into_iter().zip(needs_io).filter_map(|(key, needs_io)| needs_io.then_some(key)).zip(gets).collect()
 }
 
 impl ApplyHandler<'_> {
@@ -164,14 +162,14 @@ impl ApplyHandler<'_> {
             wanted.into_iter().partition(|key| key.usable(&earlier, flushed).is_some());
         replica.apply_queue.loaded = kept.iter().filter_map(|key| earlier.remove_entry(&key.name())).collect();
         let missing = uncached(tree, missing);
-        let is_outdated = |key: &&Wanted| earlier.get(&key.name()).is_some_and(|found| found.applied < flushed);
-        self.counters.apply_loads_invalidated += missing.iter().filter(is_outdated).count() as u64;
+        let is_outdated = |key: &Wanted| earlier.get(&key.name()).is_some_and(|found| found.applied < flushed);
+        self.counters.apply_loads_invalidated += missing.iter().filter(|(key, _)| is_outdated(key)).count() as u64;
         self.counters.apply_loads += 1;
         // Each lookup sees the tree as of this call. Sorted keys that share a block also share its disk read.
-        let gets: Vec<_> = missing.into_iter().map(|wanted| (tree.get(wanted.keyspace, &wanted.key), wanted)).collect();
         self.env.spawn_scan(async move {
-            let gets = stream::iter(gets).map(async |(get, wanted)| {
-                let stored = get.await?.map(|it| Stored::copy(it.version, it.expiry_ms, &it.value, wanted.bytes));
+            let gets = stream::iter(missing).map(async |(wanted, get)| {
+                let stored =
+                    get.read().await?.map(|it| Stored::copy(it.version, it.expiry_ms, &it.value, wanted.bytes));
                 Ok(((wanted.keyspace, wanted.key), Loaded { applied, stored }))
             });
             let loaded = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_collect().await;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::command::reads;
-use ringkv_storage::tree::Tree;
+use ringkv_storage::tree::{DiskGet, Tree};
 use ringkv_wire::command::Command;
 use ringkv_wire::entry::OpKind;
 use ringkv_wire::ids::{KeyspaceId, Now};
@@ -90,7 +90,7 @@ impl WriteHandler<'_> {
         }
         sort_and_merge(&mut wanted);
         let key = state.key();
-        let unreadable = try_keys(state.tree.clone(), uncached(&state.tree, wanted));
+        let unreadable = try_keys(uncached(&state.tree, wanted));
         self.env.spawn_read(async move {
             TaskResult::Preflight { key, result: PreflightResult { requests, unreadable: unreadable.await } }
         });
@@ -118,8 +118,8 @@ impl WriteHandler<'_> {
 }
 
 /// Reads the `wanted` keys, and returns those that fail.
-async fn try_keys(tree: Tree<StoreDisk>, wanted: Vec<Wanted>) -> BTreeSet<(KeyspaceId, Bytes)> {
-    let gets = stream::iter(wanted).map(async |it| tree.get(it.keyspace, &it.key).await.is_err().then(|| it.name()));
+async fn try_keys(wanted: Vec<(Wanted, DiskGet<StoreDisk>)>) -> BTreeSet<(KeyspaceId, Bytes)> {
+    let gets = stream::iter(wanted).map(async |(key, get)| get.read().await.is_err().then(|| key.name()));
     gets.buffer_unordered(CONCURRENT_GETS_MAX).filter_map(std::future::ready).collect().await
 }
 
@@ -129,7 +129,7 @@ pub(in crate::store::consensus) fn unreadable_keys<'c>(
     commands: impl Iterator<Item = (KeyspaceId, &'c Command)>,
 ) -> Option<LocalBoxFuture<'static, BTreeSet<(KeyspaceId, Bytes)>>> {
     let wanted = uncached(tree, wanted_keys(commands));
-    (!wanted.is_empty()).then(|| try_keys(tree.clone(), wanted).boxed_local())
+    (!wanted.is_empty()).then(|| try_keys(wanted).boxed_local())
 }
 
 /// Returns the results that refuse a request, if one of its commands needs an `unreadable` key. The client gives up

@@ -1,9 +1,10 @@
 //! Serves a read from a shard's tree, after the replication layer has decided that the read may proceed.
 //!
 //! The fast path looks up all keys in memory and encodes the results directly into the connection's buffer. If a key
-//! needs a disk read, the results so far are set aside, and a task reads only the missing keys. Its lookups start in
-//! the same iteration and pin the tree's tables, so all results show the same state of the tree.
+//! needs a disk read, the results so far are set aside, and a task finishes the lookups of the missing keys. They
+//! pin the tree's tables, so all results show the same state of the tree.
 
+use crate::host::StoreDisk;
 use crate::metrics::Operation;
 use crate::store::consensus::transactions::Waiting;
 use crate::store::env::mailbox::TaskResult;
@@ -13,13 +14,14 @@ use crate::store::net::{Insertions, ReplyTo};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use crate::store::slice;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::share::{Shares, Tenant};
 use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::throttle::yield_budget::yield_now;
-use ringkv_storage::tree::{Lookup, LookupKey, Value};
+use ringkv_storage::tree::{DiskGet, Lookup, LookupKey, Value};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
     RESULT_HEADER_BYTES, ReadBasis, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
@@ -39,6 +41,8 @@ use std::time::Duration;
 const DISK_READS_MAX: usize = 4096;
 /// The number of lookups that a task starts between two yields.
 const LOOKUPS_PER_YIELD: usize = 32;
+/// The memory that one lookup takes while it waits for the disk, without its key.
+const LOOKUP_BYTES: usize = 1 << 10;
 /// A task may always hold one value up to this size.
 const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
@@ -132,7 +136,7 @@ enum CachedRead {
     /// A key has expired by the leader's clock, at this log time.
     AwaitsExpiry(u64),
     /// At least one key needs a block from disk.
-    NeedsIo(PartialReply),
+    NeedsIo(PartialReply, Vec<DiskGet<StoreDisk>>),
 }
 
 /// The results of a read, with a gap for each key that needs the disk.
@@ -191,14 +195,14 @@ impl ReadHandler<'_> {
             self.counters.keys_refused_as_locked += locked.len() as u64;
         }
         self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
-        let reply = match self.reply_from_memory(slot, &header, &read, (keys, &locked), max_bytes) {
+        let (reply, gets) = match self.reply_from_memory(slot, &header, &read, (keys, &locked), max_bytes) {
             CachedRead::Replied => return self.count_read(Some(slot), &read),
             CachedRead::AwaitsExpiry(expiry_ms) => return self.raft().await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
                 header.status = status;
                 return self.replies().reject_with(read.reply_to, header);
             }
-            CachedRead::NeedsIo(reply) => reply,
+            CachedRead::NeedsIo(reply, gets) => (reply, gets),
         };
         let tenant = read.reply_to.tenant;
         let all = self.disk_reads.bytes.clone();
@@ -208,7 +212,7 @@ impl ReadHandler<'_> {
             return self.replies().reject_with(read.reply_to, header);
         }
         self.net.spend(reply.misses.len() * slice::MISS_COST);
-        self.read_from_disk(slot, header, read.clone(), keys, (reply, held));
+        self.read_from_disk(slot, header, read, gets, (reply, held));
     }
 
     /// Lets a read wait for the keys at the positions `locked`, or rejects it. A follower leaves it to the leader.
@@ -267,9 +271,14 @@ impl ReadHandler<'_> {
             rejected = rejected.or_else(|| state.check_ownership(map, read.epoch, lookup_key));
             lookup_key
         });
-        state.tree.reader().multi_get_cached(keys, |found| {
+        // The places among `gets` of the lookups for locked keys, which are not finished.
+        let mut unwanted = Vec::new();
+        let mut gets = state.tree.reader().multi_get(keys, |found| {
             match found {
-                _ if locked.binary_search(&looked_up).is_ok() => put_read_result(&ReadResult::Locked, out),
+                _ if locked.binary_search(&looked_up).is_ok() => {
+                    unwanted.extend((found == Lookup::NeedsIo).then_some(misses.len() + unwanted.len()));
+                    put_read_result(&ReadResult::Locked, out);
+                }
                 Lookup::Found { expiry_ms, .. } if expiry_ms <= expired_until_ms => {
                     expired_ms = expired_ms.max(expiry_ms);
                     put_read_result(&ReadResult::Retry, out);
@@ -306,7 +315,9 @@ impl ReadHandler<'_> {
             None => {
                 self.counters.reads_from_disk += misses.len() as u64;
                 let hits = shared.copy(out, results_start);
-                CachedRead::NeedsIo(PartialReply { hits, misses, bytes, keys: looked_up })
+                let mut places = 0..;
+                gets.retain(|_| places.next().is_some_and(|place| unwanted.binary_search(&place).is_err()));
+                CachedRead::NeedsIo(PartialReply { hits, misses, bytes, keys: looked_up }, gets)
             }
         };
         out.truncate(start);
@@ -314,28 +325,20 @@ impl ReadHandler<'_> {
         outcome
     }
 
-    /// Spawns a task that reads the missing keys of `reply` from the tables. `held` covers the results so far.
+    /// Spawns a task that runs `gets`, one for each missing key of `reply`. `held` covers the results so far.
     fn read_from_disk(
         &mut self,
         slot: Slot,
         header: StatusHeader,
         read: PendingRead,
-        keys: &ReadKeys,
+        gets: Vec<DiskGet<StoreDisk>>,
         (reply, mut held): (PartialReply, HeldBytes),
     ) {
         self.disk_reads.tasks.add(read.reply_to.tenant, 1);
-        let tree = self.shards[slot].tree.clone();
         let id = self.env.config.id;
         let has_peers = self.shards[slot].replica.has_peers();
-        let mut misses = reply.misses.iter().map(|miss| miss.position).enumerate().peekable();
-        let get = |(position, (keyspace, key))| {
-            let (miss, _) = misses.next_if(|&(_, missing)| missing == position)?;
-            let got = tree.get(keyspace, key);
-            Some(async move { (miss, got.await) })
-        };
-        let gets: Vec<_> = keys.iter().enumerate().filter_map(get).collect();
-        self.counters.lookups_repeated += gets.len() as u64;
-        held.add(size_of_val(&gets[..]));
+        held.add(gets.len() * LOOKUP_BYTES);
+        let gets = gets.into_iter().enumerate().map(|(miss, get)| get.read().map(move |got| (miss, got)));
         let key = self.shards[slot].key();
         let now_ms = self.shards.read_time_ms(slot, &header);
         self.env.spawn_read(async move {
@@ -459,7 +462,7 @@ impl DiskReadResults {
     /// Runs all `gets` together, each of which yields its index among the misses of `reply`. Stops when the reply is
     /// full or the tasks hold too much. `result` converts a lookup's output and tells whether the lookup succeeded.
     async fn read<G>(
-        gets: Vec<impl Future<Output = (usize, G)>>,
+        gets: impl ExactSizeIterator<Item: Future<Output = (usize, G)>>,
         reply: PartialReply,
         held: HeldBytes,
         result: impl Fn(G) -> (ReadResult, bool),
@@ -561,7 +564,7 @@ mod tests {
         }
         partial.bytes = STATUS_HEADER_BYTES + partial.hits.len();
         let miss = |position| values.iter().filter(|value| value.0 < position).count();
-        let gets = values.iter().map(|&value| std::future::ready((miss(value.0), value))).collect();
+        let gets = values.iter().map(|&value| std::future::ready((miss(value.0), value)));
         let result = |(position, bytes)| {
             let value = vec![position as u8; bytes].into();
             (ReadResult::Found(value::Value { value, version: 1, ttl: None }), true)

@@ -44,7 +44,7 @@ impl QueryHandler<'_> {
         });
         let mut observed = keys.iter();
         let mut uncached: Vec<&(Bytes, Observation)> = Vec::new();
-        state.tree.reader().multi_get_cached(lookups.iter().copied(), |found| match (found, observed.next()) {
+        let gets = state.tree.reader().multi_get(lookups.iter().copied(), |found| match (found, observed.next()) {
             (Lookup::Found { version, expiry_ms, .. }, Some(it)) => {
                 holds &= is_unchanged(it.1, Some((version, expiry_ms)), now_ms)
             }
@@ -58,14 +58,15 @@ impl QueryHandler<'_> {
             return self.answer_validation(reply_to, header, Err(Status::Busy));
         }
         // Each get copies its value, and does not yield once the block is cached. A key must therefore not repeat.
-        uncached.sort_by_key(|(key, _)| key);
-        uncached.dedup();
-        self.counters.lookups_repeated += uncached.len() as u64;
-        let gets = Vec::from_iter(uncached.into_iter().map(|(key, it)| (state.tree.get(query.keyspace, key), *it)));
+        let mut gets = Vec::from_iter(uncached.into_iter().zip(gets));
+        gets.sort_by_key(|((key, _), _)| key);
+        gets.dedup_by_key(|(observed, _)| *observed);
+        self.counters.reads_from_disk += gets.len() as u64;
+        let gets = Vec::from_iter(gets.into_iter().map(|(&(_, observation), get)| (get, observation)));
         let bytes = bytes + size_of_val(&gets[..]);
         let task = async move {
             let gets = stream::iter(gets).map(async |(get, observation)| {
-                Ok(is_unchanged(observation, get.await?.map(|it| (it.version, it.expiry_ms)), now_ms))
+                Ok(is_unchanged(observation, get.read().await?.map(|it| (it.version, it.expiry_ms)), now_ms))
             });
             let is_unchanged = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_all(std::future::ready).await;
             TaskKind::Validation { reply_to, header, is_unchanged }
