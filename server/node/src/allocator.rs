@@ -33,6 +33,21 @@ pub unsafe fn defer_purge() {
     unsafe { libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_purge_delay, PURGE_DELAY_MS) };
 }
 
+/// Lets the mappings that ask for huge pages have them. mimalloc has turned them off for the whole process, because
+/// the first write to one can stall an event loop. Its heap stays without them.
+pub fn allow_advised_huge_pages() {
+    /// `PR_THP_DISABLE_EXCEPT_ADVISED`, from Linux 6.18 on.
+    const EXCEPT_ADVISED: std::ffi::c_ulong = 1 << 1;
+    let [on, unused]: [std::ffi::c_ulong; 2] = [1, 0];
+    // SAFETY: the call only sets a flag of the process.
+    let is_set = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, EXCEPT_ADVISED, unused, unused) } == 0;
+    let system = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    if !is_set && system.contains("[madvise]") {
+        // A refusal only costs speed.
+        let _ = rustix::thread::disable_transparent_huge_pages(false);
+    }
+}
+
 struct Allocator;
 
 #[inline]
