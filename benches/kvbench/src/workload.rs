@@ -19,6 +19,8 @@ pub struct Workload {
     pub prefix: String,
     /// Size of each value.
     pub value_bytes: usize,
+    /// Whether the values compress to about half. Otherwise they are random letters, which LZ4 cannot shrink.
+    pub is_compressible: bool,
     /// Keys per call, 1 to 65,536: 1 uses `get` and `put`, more uses `get_many` and `put_many`.
     pub batch: usize,
     /// Number of concurrent callers across all clients, 1 to 65,536.
@@ -47,6 +49,7 @@ impl Default for Workload {
             keys: 100_000,
             prefix: "k".to_owned(),
             value_bytes: 100,
+            is_compressible: false,
             batch: 1,
             tasks: 64,
             distribution: None,

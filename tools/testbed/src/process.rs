@@ -171,6 +171,13 @@ impl Process {
         size.with_context(|| format!("process {} has no {field}", self.pid()))
     }
 
+    /// Returns a counter in proc_pid_io(5), such as `read_bytes`. Fails if the process is gone.
+    pub fn io_bytes(&self, field: &str) -> anyhow::Result<u64> {
+        let counters = self.read_proc("io")?;
+        let bytes = counters.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(": ")?.parse().ok());
+        bytes.with_context(|| format!("process {} has no {field}", self.pid()))
+    }
+
     /// Returns the fields of proc_pid_stat(5) that follow the program's name.
     fn stat(&self) -> anyhow::Result<String> {
         Ok(self.read_proc("stat")?.rsplit(") ").next().unwrap_or_default().to_owned())

@@ -28,6 +28,11 @@ impl Values {
         Values::with_buffer(value_bytes, OFFSETS, |_, byte| b'a' + byte % 26)
     }
 
+    /// Like [`Values::new`], for values that compress to about half.
+    pub fn compressible(value_bytes: usize) -> Values {
+        Values::with_buffer(value_bytes, OFFSETS, |at, byte| if at % 32 < 12 { b'a' + byte % 26 } else { b'-' })
+    }
+
     /// Creates a generator whose buffer has `offsets` start offsets, rounded up to a power of 2. `shape` turns a
     /// position and a pseudorandom byte into a byte of the buffer, and so decides how well the values compress.
     pub fn with_buffer(value_bytes: usize, offsets: usize, shape: fn(usize, u8) -> u8) -> Values {

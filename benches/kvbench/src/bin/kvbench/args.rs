@@ -331,6 +331,7 @@ impl Args {
             (false, None) => LoadMode::Closed,
         };
         let workload = Workload {
+            is_compressible: false,
             keys: self.keys,
             prefix,
             value_bytes: self.value_bytes,

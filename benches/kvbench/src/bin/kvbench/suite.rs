@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::output;
 
+mod cgroup;
 mod chart;
 mod experiments;
 mod external;
@@ -26,6 +27,7 @@ mod results;
 mod servers;
 mod tables;
 
+use experiments::memory::Data;
 use experiments::targets::TargetRow;
 use external::External;
 use machine::Machine;
@@ -48,6 +50,9 @@ pub struct SuiteArgs {
     /// Rows of the group `targets`, separated by commas [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "ROW")]
     rows: Vec<TargetRow>,
+    /// Data of the group `memory`, separated by commas [default: all].
+    #[arg(long, value_enum, value_delimiter = ',')]
+    data: Vec<Data>,
     /// Systems to measure, separated by commas [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SYSTEM")]
     systems: Vec<System>,
@@ -74,7 +79,7 @@ pub struct SuiteArgs {
     /// Directory of kvnode, kvctl and kvproxy [default: that of kvbench].
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// The other kvnode of the groups `cpu` and `stores` [default for `cpu`: the same program, which shows the noise].
+    /// The other kvnode of the groups `cpu`, `stores` and `memory` [default for `cpu`: the same program, which shows the noise].
     /// The group `stores`, and the row `client-cpu` of the group `targets`, use the kvbench beside it.
     #[arg(long, value_name = "FILE")]
     baseline_kvnode: Option<PathBuf>,
@@ -156,9 +161,13 @@ fn choose_groups(args: &SuiteArgs) -> anyhow::Result<(Vec<Group>, Vec<Group>)> {
     groups.retain(|group| !is_experiment(group) || args.groups.contains(group));
     let experiments: Vec<_> = groups.iter().copied().filter(is_experiment).collect();
     let has_targets = groups.contains(&Group::Targets);
-    let uses_baseline = has_targets || groups.contains(&Group::Cpu) || groups.contains(&Group::Stores);
-    ensure!(args.baseline_kvnode.is_none() || uses_baseline, "--baseline-kvnode needs --groups cpu, stores or targets");
+    let uses_baseline = has_targets || [Group::Cpu, Group::Stores, Group::Memory].iter().any(|it| groups.contains(it));
+    ensure!(
+        args.baseline_kvnode.is_none() || uses_baseline,
+        "--baseline-kvnode needs --groups cpu, stores, memory or targets"
+    );
     ensure!(args.rows.is_empty() || has_targets, "--rows needs --groups targets");
+    ensure!(args.data.is_empty() || groups.contains(&Group::Memory), "--data needs --groups memory");
     ensure!(args.budgets.is_none() || groups.contains(&Group::Costs), "--budgets needs --groups costs");
     ensure!(args.url.is_none() || experiments.is_empty(), "an experiment starts its own nodes; omit --url");
     Ok((groups, experiments))

@@ -79,6 +79,7 @@ impl PhaseState {
             formatter: KeyFormatter::new(&workload.prefix),
             values: match workload.has_accounts() {
                 true => Values::with_buffer(1, 1, |_, _| b'0'),
+                false if workload.is_compressible => Values::compressible(workload.value_bytes),
                 false => Values::new(workload.value_bytes),
             },
             counters: RefCell::default(),

@@ -7,7 +7,9 @@ mod alternating;
 mod budgets;
 pub mod callgrind;
 mod costs;
+mod disk_usage;
 mod kernel;
+pub mod memory;
 pub mod overload;
 mod stalls;
 pub mod stores;
@@ -30,6 +32,7 @@ impl Suite<'_> {
             Group::Eventual => self.compare_modes(dataset).await,
             Group::Pipelines => self.compare_proxies(dataset).await,
             Group::Overload => self.measure_overload(dataset).await,
+            Group::Memory => self.measure_disk().await,
             _ => Ok(()),
         }
     }

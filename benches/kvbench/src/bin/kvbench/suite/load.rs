@@ -108,7 +108,7 @@ pub async fn write_all(machine: &Machine, servers: &Servers, route: Route<'_>, d
 }
 
 /// Waits until the first key can be written. A server may listen before it serves, for example during an election.
-async fn wait_until_serving(
+pub async fn wait_until_serving(
     machine: &Machine,
     servers: &Servers,
     route: Route<'_>,

@@ -7,6 +7,8 @@ use kvbench::report::format::distinct;
 use kvbench::{KEY_BYTES, PhaseKind, Ycsb};
 use serde::{Serialize, Serializer};
 
+use super::experiments::memory::Data;
+
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 /// etcd is not measured on more data than this, because its load alone would take several minutes.
@@ -48,8 +50,6 @@ pub enum Group {
     Ycsb,
     /// 100 K to 10 M keys
     Keys,
-    /// 1 GiB of data with 256 MiB of memory
-    Memory,
     /// Values from 100 B to 1 MiB
     Values,
     /// 1 to 128 clients
@@ -80,6 +80,8 @@ pub enum Group {
     Pipelines,
     /// Experiment: goodput at 0.5 to 10 times the capacity, for each kind of call
     Overload,
+    /// Experiment: one node with data of 16 and 64 times its memory, against Kvrocks and fio; see --data
+    Memory,
 }
 
 impl Group {
@@ -116,6 +118,7 @@ impl Group {
             Group::Stores => dataset(300_000, 100),
             Group::Commands => dataset(20_000, 100),
             Group::Overload => dataset(20_000, 4 * KIB),
+            Group::Memory => Data::Medium.dataset(),
             Group::Transactions => dataset(100_000, 1),
             Group::Pipelines | Group::Targets | Group::Stalls => BASE,
             _ => return None,
@@ -255,15 +258,14 @@ impl Case {
         match system {
             System::Ringkv => true,
             System::Valkey | System::Kvrocks if matches!(load.access, Access::Pipeline(_)) => true,
-            System::Valkey | System::ValkeyGroups => is_plain && fits_redis && dataset.memory_mib.is_none(),
-            System::Kvrocks => is_plain && fits_redis,
-            System::Etcd => is_plain && dataset.memory_mib.is_none() && dataset.bytes() <= ETCD_BYTES_MAX,
+            System::Valkey | System::ValkeyGroups | System::Kvrocks => is_plain && fits_redis,
+            System::Etcd => is_plain && dataset.bytes() <= ETCD_BYTES_MAX,
         }
     }
 
     /// Returns whether the case can run on a cluster that the suite does not control.
     pub fn fits_any_cluster(&self) -> bool {
-        self.load.access == Access::Plain && matches!(self.dataset, Dataset { memory_mib: None, shards: None, .. })
+        self.load.access == Access::Plain && self.dataset.shards.is_none()
     }
 
     /// Returns the case with 1% of its keys if `quick` is set.
@@ -333,10 +335,6 @@ fn cases(group: Group) -> Vec<Case> {
         }
         Group::Ycsb => on(BASE, &[Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F].map(ycsb)),
         Group::Keys => [100_000, 1_000_000, 10_000_000].map(|keys| on(dataset(keys, 100), &[GET, PUT])).concat(),
-        Group::Memory => {
-            let limited = Dataset { memory_mib: Some(256), ..dataset(1 << 20, KIB) };
-            on(limited, &[GET, ycsb(Ycsb::B), Load { callers: 512, ..PUT }])
-        }
         Group::Values => [
             on(BASE, &[GET, PUT]),
             get_and_put(dataset(100_000, KIB), 512),

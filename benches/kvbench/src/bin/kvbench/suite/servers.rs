@@ -29,6 +29,10 @@ pub enum Setup {
     Baseline,
     /// One ringkv node, with its data in `--dir` or in `/dev/shm`.
     OneNode { on_tmpfs: bool },
+    /// One node, from the program of `--baseline-kvnode`.
+    OneBaselineNode,
+    /// One Kvrocks server without replicas.
+    OneKvrocks,
     /// ringkv with TLS.
     Secured,
     /// This number of ringkv nodes, whose costs are counted.
@@ -58,13 +62,15 @@ impl Servers {
     pub async fn start(machine: &Machine, setup: Setup, dataset: Dataset) -> anyhow::Result<Servers> {
         let system = match setup {
             Setup::Usual(system) => system,
-            Setup::Baseline | Setup::Secured | Setup::OneNode { .. } | Setup::Counted { .. } => System::Ringkv,
             Setup::VolatileValkey(_) => System::Valkey,
+            Setup::OneKvrocks => System::Kvrocks,
+            _ => System::Ringkv,
         };
-        let baseline = machine.baseline_kvnode.clone().filter(|_| setup == Setup::Baseline);
+        let baseline =
+            machine.baseline_kvnode.clone().filter(|_| matches!(setup, Setup::Baseline | Setup::OneBaselineNode));
         let nodes = match setup {
             Setup::Counted { nodes, .. } => nodes,
-            Setup::OneNode { .. } => 1,
+            Setup::OneNode { .. } | Setup::OneBaselineNode => 1,
             _ if system == System::Ringkv && machine.external.is_none() => 3,
             _ => 0,
         };
@@ -130,6 +136,7 @@ impl Servers {
         let ports: Vec<_> = self.ports.iter().map(Port::number).collect();
         let (client_ports, peer_ports) = ports.split_at(match setup {
             Setup::VolatileValkey(count) => count,
+            Setup::OneKvrocks => 1,
             Setup::Usual(System::ValkeyGroups) => ports.len(),
             _ => 3,
         });
@@ -223,7 +230,12 @@ impl Servers {
 
     /// Returns the CPU time of all running servers, in seconds.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        self.cluster.running().filter_map(|node| node.process()).chain(&self.others).map(Process::cpu_seconds).sum()
+        self.processes().map(Process::cpu_seconds).sum()
+    }
+
+    /// Returns the running servers.
+    pub fn processes(&self) -> impl Iterator<Item = &Process> {
+        self.cluster.running().filter_map(|node| node.process()).chain(&self.others)
     }
 
     /// Waits until the servers have finished their background work, or for `limit`.
@@ -284,7 +296,9 @@ fn configure_kvrocks(command: &mut Command, dir: &Path, port: u16, dataset: Data
     command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--log-dir", "stdout", "--dir"]).arg(dir);
     command.args(["--rocksdb.write_options.sync", "yes"]);
     if let Some(mib) = dataset.memory_mib {
-        command.args(["--rocksdb.block_cache_size", &mib.to_string()]);
+        // The defaults exceed the limit. The rest of it is for the memtables that await a flush, and the page cache.
+        command.args(["--rocksdb.block_cache_size", &(mib / 4).to_string()]);
+        command.args(["--rocksdb.write_buffer_size", &(mib / 16).to_string()]);
     }
 }
 
