@@ -256,7 +256,6 @@ impl BlockSource for BlockCache {
 
     fn insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
         let mut entries = self.entries.borrow_mut();
-        entries.remove_some_orphans();
         let budget = self.budget_bytes();
         let weight = weight(block);
         if table.1.is_cached(number) || weight > budget / 8 {
@@ -266,6 +265,7 @@ impl BlockSource for BlockCache {
         if is_full && !self.should_admit(table.1, number) {
             return;
         }
+        entries.remove_some_orphans();
         let key = (table.0, number as u64);
         entries.remove(key);
         let evicts = entries.bytes() + weight > budget;

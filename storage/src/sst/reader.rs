@@ -33,6 +33,7 @@ use crate::throttle::yield_budget::{LARGE_STEP_BYTES, yield_now};
 use crate::util::lock;
 use bytes::Bytes;
 use std::ops::Deref;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -409,7 +410,8 @@ impl<D: Disk> Table<D> {
     /// Fails if the block cannot be read or verified in 2 attempts. If the cause is corruption, the table is marked
     /// corrupt.
     pub async fn read_block(&self, handle: BlockHandle, cache: &impl BlockSource) -> Result<Block, StorageError> {
-        let read = async {
+        // Pinning keeps the future of `fetch` from holding two copies of this one.
+        let read = pin!(async {
             let _permit = cache.admit_read(handle.bytes as usize).await;
             let block = match self.read_once(handle).await {
                 Ok(block) => block,
@@ -417,7 +419,7 @@ impl<D: Disk> Table<D> {
             };
             cache.insert((self.cache_id, &self.slots), handle.number, &block);
             Ok(block)
-        };
+        });
         cache.fetch((self.cache_id, handle.number), read).await
     }
 

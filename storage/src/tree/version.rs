@@ -261,6 +261,9 @@ impl<D: Disk> Version<D> {
                     *table = table.filter(|hit| hit.may_contain(key.hash));
                 }
             }
+            if tables[..keys.len()].iter().all(Option::is_none) {
+                continue;
+            }
             // Step 2: search the indexes, and prefetch the cached blocks.
             let seeks = start_index_seeks(keys, &tables);
             let mut slots = [None; N];

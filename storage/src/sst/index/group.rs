@@ -13,6 +13,7 @@ use crate::key::{TreeKey, common_prefix_len};
 use crate::util::varint;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::KEY_BYTES_MAX;
+use ringkv_wire::prefetch::prefetch;
 use std::cmp::Ordering;
 use std::ops::Range;
 use zerocopy::FromBytes;
@@ -164,6 +165,9 @@ impl<'m> Group<'m> {
     #[inline]
     pub fn find(&self, key: TreeKey<'_>) -> Option<usize> {
         let mut tail = self.tail;
+        // The ends are needed next. A usual tail has 3 cache lines.
+        [self.ends.first(), self.ends.last()].into_iter().for_each(prefetch);
+        [64, 128].into_iter().for_each(|at| prefetch(tail.get(at)));
         let mut keyspace = self.first.0;
         // The number of bytes in which the latest separator, which is not greater, agrees with the key.
         let mut matched = common_prefix_len(self.first.1, key.1);

@@ -1,6 +1,5 @@
 use super::*;
 use crate::cache::{BlockCache, BlockSlots};
-use crate::disk::ALIGN;
 use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use crate::key::encode_key;
 use crate::sst::TableId;
