@@ -36,7 +36,7 @@ impl Harness {
     }
 
     /// Returns a table's footer, or `None` while the table is being written.
-    fn footer(&self, n: usize, path: &str) -> Option<Footer> {
+    pub fn footer(&self, n: usize, path: &str) -> Option<Footer> {
         let bytes = self.disk(n).peek(path)?;
         Footer::decode(&bytes[bytes.len().checked_sub(FOOTER_BYTES)?..], bytes.len() as u64, path).ok()
     }

@@ -4,6 +4,7 @@
 use crate::harness::{Harness, Setup, TIMEOUT_MS};
 use kvsim::world::net::EventSink;
 use ringkv_session::ReadLevel;
+use ringkv_shard::config::StoreLimits;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
 use ringkv_wire::msg::admin::Command;
@@ -47,6 +48,23 @@ fn mixed_versions_serve_together_and_the_version_rises_after_the_last_upgrade() 
     harness.restart_with(2, VERSION);
     assert_eq!(harness.cluster.map().version, VERSION);
     harness.check_history();
+}
+
+#[test]
+fn tables_of_version_5_wait_for_the_last_upgrade() {
+    let old = Setup::old_release();
+    let limits = StoreLimits { memtable_bytes: 64 << 10, cache_bytes: 16 << 10, ..old.limits };
+    let harness = Setup { limits, ..old }.start();
+    let newest_table_version = || {
+        (0..8).for_each(|_| harness.fill(4_000));
+        harness.sleep(2_000);
+        harness.tables(0).iter().filter_map(|path| Some(harness.footer(0, path)?.version)).max()
+    };
+    (0..2).for_each(|n| harness.restart_with(n, VERSION));
+    assert_eq!(newest_table_version(), Some(2));
+    harness.restart_with(2, VERSION);
+    assert_eq!(newest_table_version(), Some(5));
+    harness.verify();
 }
 
 #[test]
