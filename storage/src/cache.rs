@@ -1,7 +1,7 @@
 //! Block cache: verified, uncompressed SSTable blocks within an adjustable memory budget.
 //!
-//! - **Storage.** Blocks are copied into 4 KiB *slots*, which are packed into 2 MiB *chunks* of one huge page each.
-//!   This avoids a TLB miss on most lookups. A block that is too large for a slot keeps its own heap allocation.
+//! - **Storage.** Blocks are copied into 4 KiB *slots*, which are packed into 2 MiB *chunks*. A block that is too
+//!   large for a slot keeps its own heap allocation.
 //! - **Lookup.** A table with a pinned index has a [`BlockSlots`] array that maps block numbers to slots, so a hit
 //!   needs no hash lookup.
 //! - **Eviction.** An ordered map owns the entries, and a CLOCK hand chooses the victims. See [`entries`].

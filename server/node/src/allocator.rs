@@ -10,7 +10,7 @@
 #![expect(unsafe_code, reason = "calls mimalloc's C interface")]
 
 use mimalloc::MiMalloc;
-use rustix::mm::{Advice, MapFlags, MremapFlags, ProtFlags, madvise, mmap_anonymous, mremap, munmap};
+use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap_anonymous, mremap, munmap};
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr::null_mut;
 
@@ -33,21 +33,6 @@ pub unsafe fn defer_purge() {
     unsafe { libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_purge_delay, PURGE_DELAY_MS) };
 }
 
-/// Lets the mappings that ask for huge pages have them. mimalloc has turned them off for the whole process, because
-/// the first write to one can stall an event loop. Its heap stays without them.
-pub fn allow_advised_huge_pages() {
-    /// `PR_THP_DISABLE_EXCEPT_ADVISED`, from Linux 6.18 on.
-    const EXCEPT_ADVISED: std::ffi::c_ulong = 1 << 1;
-    let [on, unused]: [std::ffi::c_ulong; 2] = [1, 0];
-    // SAFETY: the call only sets a flag of the process.
-    let is_set = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, EXCEPT_ADVISED, unused, unused) } == 0;
-    let system = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
-    if !is_set && system.contains("[madvise]") {
-        // A refusal only costs speed.
-        let _ = rustix::thread::disable_transparent_huge_pages(false);
-    }
-}
-
 struct Allocator;
 
 #[inline]
@@ -58,15 +43,9 @@ fn is_mapped(layout: Layout) -> bool {
 /// Returns a new zeroed mapping, or null.
 #[cold]
 fn map(bytes: usize) -> *mut u8 {
-    // SAFETY: a new anonymous mapping overlaps no other memory, and the advice does not change its contents.
-    unsafe {
-        let Ok(start) = mmap_anonymous(null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE) else {
-            return null_mut();
-        };
-        // Huge pages take 512 times fewer faults. A refusal only costs speed.
-        let _ = madvise(start, bytes, Advice::LinuxHugepage);
-        start.cast()
-    }
+    // SAFETY: a new anonymous mapping overlaps no other memory.
+    let start = unsafe { mmap_anonymous(null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE) };
+    start.map_or(null_mut(), <*mut _>::cast)
 }
 
 // SAFETY: the layout alone decides whether an allocation is a mapping, and every call for one allocation gets its

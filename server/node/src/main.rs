@@ -32,7 +32,6 @@ const _: &[&[u8]] = &[
 fn main() -> ExitCode {
     // SAFETY: no other thread exists yet.
     unsafe { allocator::defer_purge() };
-    allocator::allow_advised_huge_pages();
     signals::ignore_nonfatal();
     // An inherited umask could also take the owner's permissions from new files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);

@@ -1,28 +1,27 @@
 //! The process-wide pool of zeroed, prefaulted memory for memtables and block caches.
 //!
-//! The first write to a huge page makes the kernel find and zero it, which can take milliseconds. One thread therefore
-//! maps, touches, zeroes and unmaps memory for all others, which only move finished *chunks* in and out of the pool.
+//! The first write to a page makes the kernel find and zero it, which adds up to milliseconds for a large allocation.
+//! One thread therefore maps, touches, zeroes and unmaps memory for all others, which only move finished *chunks* in
+//! and out of the pool.
 //!
 //! The pool is off until the process gives it a thread with [`PagePool::serve`]. An allocation never waits for that
 //! thread and never fails for lack of a chunk, so the pool affects only timing.
 
 use crate::util::lock;
-use memmap2::{Advice, MmapMut};
+use memmap2::MmapMut;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Condvar, Mutex, MutexGuard};
 
-/// The huge page size on x86-64, and on AArch64 with 4 KiB pages.
-pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// The smallest page size of any supported machine.
 /// The smallest page size of any machine. A touch at this stride reaches every page.
 const PAGE_BYTES: usize = 4096;
 /// The size of the smallest chunk. A smaller allocation has too few pages to stall its thread.
 pub(crate) const CHUNK_BYTES_MIN: usize = 256 << 10;
 /// The number of size classes. The chunks of each are twice as large as those of the previous one.
 const CLASSES: usize = 8;
-/// The classes up to one huge page keep a *reserve* of chunks. The larger ones only reuse what was returned.
-const RESERVED_CLASSES: usize = (HUGE_PAGE_BYTES / CHUNK_BYTES_MIN).ilog2() as usize + 1;
+/// The classes up to this size keep a *reserve* of chunks. The larger ones only reuse what was returned.
+const RESERVED_BYTES_MAX: usize = 2 << 20;
+const RESERVED_CLASSES: usize = (RESERVED_BYTES_MAX / CHUNK_BYTES_MIN).ilog2() as usize + 1;
 /// The most chunks in the reserve of one class.
 const RESERVE_CHUNKS_MAX: usize = 16;
 /// The most returned memory that may wait for the pool's thread. Beyond it, the caller unmaps a chunk itself.
@@ -35,7 +34,7 @@ pub static PAGE_POOL: PagePool = PagePool::new();
 #[derive(Debug)]
 pub(crate) struct Chunk {
     pub map: MmapMut,
-    /// False for a mapping of a file, and for a large chunk in small pages, which would slow down each later user.
+    /// Whether the pool may hand the mapping out again. It never does so with that of a file.
     pub is_reusable: bool,
 }
 
@@ -98,8 +97,8 @@ impl State {
         if class >= RESERVED_CLASSES {
             return 0;
         }
-        // One chunk of each reserved class adds up to less than 2 huge pages.
-        let fitting = self.limit_bytes / (2 * HUGE_PAGE_BYTES);
+        // One chunk of each reserved class adds up to less than twice the largest.
+        let fitting = self.limit_bytes / (2 * RESERVED_BYTES_MAX);
         fitting.div_ceil(4).min(self.allocations).min(RESERVE_CHUNKS_MAX)
     }
 
@@ -170,10 +169,7 @@ impl PagePool {
             state.was_used = true;
             state.ready[class].pop()
         });
-        match ready {
-            Some(map) => Some(Chunk { map, is_reusable: true }),
-            None => Some(Chunk { map: map_in_small_pages(bytes)?, is_reusable: bytes < HUGE_PAGE_BYTES }),
-        }
+        Some(Chunk { map: ready.or_else(|| MmapMut::map_anon(bytes).ok())?, is_reusable: true })
     }
 
     /// Passes `chunk` to the pool's thread, or unmaps it if there is no such thread or it is far behind.
@@ -241,36 +237,12 @@ impl PagePool {
     }
 }
 
-/// Maps `bytes` of zeroed memory with `advice` about its page size.
-pub(crate) fn map_with_advice(bytes: usize, advice: Advice) -> Option<MmapMut> {
-    let map = MmapMut::map_anon(bytes).ok()?;
-    // A kernel without huge pages refuses the advice, which is harmless.
-    drop(map.advise(advice));
-    Some(map)
-}
-
 fn map_prefaulted(bytes: usize) -> Option<MmapMut> {
-    let mut map = map_with_advice(bytes, if bytes < HUGE_PAGE_BYTES { Advice::NoHugePage } else { Advice::HugePage })?;
+    let mut map = MmapMut::map_anon(bytes).ok()?;
     // `MADV_POPULATE_WRITE` would hold the process's mapping lock, and so block each `mmap` of another thread. Since
     // Linux 6.4, a page fault locks only its own mapping.
-    touch(&mut map, PAGE_BYTES);
+    map.iter_mut().step_by(PAGE_BYTES).for_each(|byte| *byte = std::hint::black_box(0));
     Some(map)
-}
-
-/// Maps memory whose user takes many short page faults instead of a long one.
-fn map_in_small_pages(bytes: usize) -> Option<MmapMut> {
-    let mut map = map_with_advice(bytes, Advice::NoHugePage)?;
-    if bytes >= HUGE_PAGE_BYTES {
-        // A range that already has a small page gets no huge page from a fault. The advice then only lets `khugepaged`
-        // merge the pages later, which a long-lived chunk of the block cache needs.
-        touch(&mut map, HUGE_PAGE_BYTES);
-        drop(map.advise(Advice::HugePage));
-    }
-    Some(map)
-}
-
-fn touch(zeroed: &mut [u8], stride_bytes: usize) {
-    zeroed.iter_mut().step_by(stride_bytes).for_each(|byte| *byte = std::hint::black_box(0));
 }
 
 #[cfg(test)]

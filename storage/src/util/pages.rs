@@ -1,14 +1,19 @@
-//! Large zeroed allocations backed by huge pages, and a non-temporal copy.
+//! Large zeroed allocations, and a non-temporal copy.
+//!
+//! Only the embedded database gets huge pages. A node turns them off, and takes its memory from the page pool.
 
 #![cfg_attr(
     all(target_arch = "x86_64", not(miri)),
     expect(unsafe_code, reason = "non-temporal stores are CPU intrinsics")
 )]
 
-use super::page_pool::{Chunk, HUGE_PAGE_BYTES, PAGE_POOL, map_with_advice};
-use memmap2::Advice;
+use super::page_pool::{Chunk, PAGE_POOL};
+use memmap2::{Advice, MmapMut};
 use std::ops::Range;
 use zerocopy::{FromBytes, IntoBytes};
+
+/// The huge page size on x86-64, and on AArch64 with 4 KiB pages.
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// A fixed-size, initially zeroed allocation: on the heap if small, and an anonymous mapping if large.
 #[derive(Debug, Default)]
@@ -60,10 +65,12 @@ impl Pages {
     fn with_advice(words: usize, advice: Advice) -> Pages {
         let bytes = words * size_of::<u64>();
         let is_large = bytes >= HUGE_PAGE_BYTES && !cfg!(miri);
-        match is_large.then(|| map_with_advice(bytes, advice)).flatten() {
-            Some(map) => Pages(Backing::Mapped(Chunk { map, is_reusable: false })),
-            None => Pages(Backing::Heap(vec![0; words])),
-        }
+        let Some(map) = is_large.then(|| MmapMut::map_anon(bytes).ok()).flatten() else {
+            return Pages(Backing::Heap(vec![0; words]));
+        };
+        // A kernel without huge pages refuses the advice, which is harmless.
+        drop(map.advise(advice));
+        Pages(Backing::Mapped(Chunk { map, is_reusable: false }))
     }
 
     /// Makes a sparse allocation use huge pages for the parts that are first written from now on.

@@ -39,17 +39,12 @@ fn pool_holds_memory_only_while_it_is_used() {
 }
 
 #[test]
-fn returned_chunk_is_zeroed_and_reused_unless_it_lacks_huge_pages() {
+fn returned_chunk_is_zeroed_and_reused() {
     let pool = pool(16 * MIB);
-    let in_small_pages = pool.allocate(2 * MIB).unwrap();
-    let reserve_bytes = settle(&pool);
-    pool.free(in_small_pages);
-    assert_eq!(settle(&pool), reserve_bytes);
-
     let mut chunk = pool.allocate(2 * MIB).unwrap();
     let address = chunk.map.as_ptr();
     chunk.map.fill(7);
-    settle(&pool);
+    let reserve_bytes = settle(&pool);
     pool.free(chunk);
     assert_eq!(settle(&pool), reserve_bytes + 2 * MIB);
     let again = pool.allocate(2 * MIB).unwrap();
@@ -66,7 +61,7 @@ fn surplus_makes_room_for_the_reserves_within_any_limit() {
     for limit_mib in (0..=8).rev() {
         pool.set_limit(limit_mib * MIB);
         assert!(settle(&pool) <= limit_mib * MIB);
-        assert_eq!(pool.allocate(2 * MIB).unwrap().is_reusable, limit_mib >= 4);
+        assert_eq!(pool.lock().ready[class_of(2 * MIB).unwrap()].pop().is_some(), limit_mib >= 4);
     }
 }
 
