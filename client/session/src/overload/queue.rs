@@ -22,7 +22,7 @@ const BATCHING_NS: f64 = 150e6;
 /// A call that takes this share of its timeout under lasting overload is *late*. Stalls, such as those for a flush,
 /// then add so much to the wait that the queue must be shorter.
 const LATE_SHARE: f64 = 0.75;
-/// The part of [`OVERLOAD_SHARE`] that each period with a late call cuts, and the most that all such periods cut.
+/// The part of the wait that each period with a late call cuts, and the most that all such periods cut.
 const CUT_STEP: f64 = 0.1;
 const CUT_MAX: f64 = 0.6;
 /// The base latency rises by itself up to this share of the timeout. Calls then count as slow before any is refused.
@@ -134,9 +134,8 @@ impl Queue {
     fn wait_ns(&self) -> f64 {
         let burst_ns = self.timeout_ns as f64 * BURST_SHARE;
         let share_ns = (self.timeout_ns as f64 * OVERLOAD_SHARE).min(OVERLOAD_NS_MAX);
-        let kept = 1.0 - self.cut;
-        let wanted_ns = share_ns * kept + share_ns.min(BATCHING_NS);
-        let overload_ns = wanted_ns.max((2.0 * kept).max(1.25) * self.base_ns).min(burst_ns);
+        let wanted_ns = (share_ns + share_ns.min(BATCHING_NS)).max(2.0 * self.base_ns);
+        let overload_ns = (wanted_ns * (1.0 - self.cut)).max(1.25 * self.base_ns).min(burst_ns);
         let has_lasted = self.refusals_ns.is_some_and(|(_, last_ns)| self.has_lasted_at(last_ns));
         if has_lasted { overload_ns } else { burst_ns }
     }
