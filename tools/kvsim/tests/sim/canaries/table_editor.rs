@@ -79,6 +79,33 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
     changed
 }
 
+/// Returns the offset and the length of each block of a table.
+fn block_places(bytes: &[u8], footer: &[u8]) -> Vec<(usize, usize)> {
+    let index = read_le::<8>(footer, 40);
+    let blocks = read_le::<4>(footer, 56);
+    let is_grouped = read_le::<2>(footer, 4) == 5;
+    let entries = if is_grouped { blocks.div_ceil(32) } else { blocks };
+    let mut places = Vec::new();
+    for at in (index + 8 * entries..).step_by(24).take(entries) {
+        let offset = read_le::<8>(bytes, at);
+        if !is_grouped {
+            places.push((offset, read_le::<4>(bytes, at + 8)));
+            continue;
+        }
+        let record = index + 32 * entries + read_le::<4>(bytes, at + 16) + read_le::<2>(bytes, at + 20);
+        let mut end = offset;
+        for word in
+            bytes.get(record..).unwrap_or_default().as_chunks::<4>().0.iter().take(32.min(blocks - places.len()))
+        {
+            let word = read_le::<4>(word, 0);
+            let start = if word >> 31 == 1 { end.next_multiple_of(4096) } else { end };
+            end = offset + word % (1 << 30);
+            places.push((start, end.saturating_sub(start)));
+        }
+    }
+    places
+}
+
 /// Calls `edit` on every uncompressed entry in the store's tables. `edit` returns whether it changed the entry.
 pub fn edit(ctx: &StoreContext, edit: impl FnMut(BlockEntry) -> bool) {
     edit_dir(&ctx.host.fault_disk(), &ctx.config.dir, edit);
@@ -94,11 +121,7 @@ pub fn edit_dir(disk: &FaultDisk, dir: &str, mut edit: impl FnMut(BlockEntry) ->
             continue; // A crash left the table without a footer.
         }
         let id = TableId(footer[8..24].try_into().expect("sixteen bytes"));
-        let index = read_le::<8>(&footer, 40);
-        let blocks = read_le::<4>(&footer, 56);
-        for at in (index + 8 * blocks..).step_by(24).take(blocks) {
-            let offset = read_le::<8>(&bytes, at);
-            let length = read_le::<4>(&bytes, at + 8);
+        for (offset, length) in block_places(&bytes, &footer) {
             let Some(block) = bytes.get_mut(offset..offset + length).filter(|block| is_valid_block(block, &id, offset))
             else {
                 continue; // A torn block, in an orphan table that the manifest does not list.
