@@ -5,7 +5,7 @@ use ringkv_testbed::wait_for;
 use std::thread::sleep;
 use std::time::Duration;
 
-const KEYS: u64 = 600_000;
+const KEYS: u64 = 900_000;
 const CACHE_BYTES: usize = 1 << 20;
 /// Indexes and filters may use 87.5% of the cache.
 const METADATA_BUDGET_BYTES: u64 = (CACHE_BYTES - CACHE_BYTES / 8) as u64;
@@ -14,7 +14,7 @@ fn open(dir: &tempfile::TempDir, cache_bytes: usize) -> Db {
     Db::builder()
         .memtable_bytes(8 << 20)
         .cache_bytes(cache_bytes)
-        .block_bytes(1024)
+        .block_bytes(512)
         .direct_io(true)
         .open(dir.path())
         .unwrap()
@@ -93,7 +93,7 @@ fn new_tables_are_pinned_after_old_readers_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir, CACHE_BYTES);
     let tree = db.tree("t").unwrap();
-    (0..KEYS / 2).for_each(|n| tree.put(&key(n), &n.to_le_bytes()).unwrap());
+    (0..KEYS / 3).for_each(|n| tree.put(&key(n), &n.to_le_bytes()).unwrap());
     db.wait_for_compaction().unwrap();
     let reader = db.snapshot();
     db.compact().unwrap();
@@ -101,5 +101,5 @@ fn new_tables_are_pinned_after_old_readers_are_dropped() {
     drop(reader);
     // The metadata of the new tables fits the budget entirely.
     wait_until_the_budget_is_used(&db);
-    check(&tree, KEYS / 2);
+    check(&tree, KEYS / 3);
 }

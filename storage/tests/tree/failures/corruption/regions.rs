@@ -93,7 +93,7 @@ const FOOTER: [(&str, usize); 20] = [
     ("footer: crc", 4),
 ];
 
-/// Returns the fields of a version 2 table. Bytes outside all fields are zero padding.
+/// Returns the fields of a table without expiring entries. Bytes outside all fields are zero padding.
 pub fn of_table(bytes: &[u8]) -> Regions {
     let footer = footer_of(bytes);
     let mut regions = Regions::default();
@@ -104,8 +104,9 @@ pub fn of_table(bytes: &[u8]) -> Regions {
         block(bytes, handle.offset as usize..handle.end() as usize, &mut regions);
     }
     regions.seek(index_range.start);
-    regions.fields(&[("index: prefixes", 8 * index.blocks())]);
-    (0..index.blocks()).for_each(|_| regions.fields(&INDEX_ENTRY));
+    let entries = footer.index_layout().entries(index.blocks());
+    regions.fields(&[("index: prefixes", 8 * entries)]);
+    (0..entries).for_each(|_| regions.fields(&INDEX_ENTRY));
     regions.fields(&[("index: key area", index_range.end - regions.offset)]);
     let filter = section(&footer.filter.range);
     regions.seek(filter.start);
