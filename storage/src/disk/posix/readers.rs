@@ -70,7 +70,8 @@ mod tests {
         let all_running = Arc::new(Barrier::new(THREADS_MAX));
         let (done, ended) = channel();
         for _ in 0..3 * THREADS_MAX {
-            let (all_running, done) = (all_running.clone(), done.clone());
+            let all_running = all_running.clone();
+            let done = done.clone();
             assert!(readers.run(Box::new(move || done.send(all_running.wait().is_leader()).unwrap())).is_ok());
         }
         assert_eq!(ended.iter().take(3 * THREADS_MAX).filter(|&is_leader| is_leader).count(), 3);

@@ -79,8 +79,8 @@ pub struct SuiteArgs {
     /// Directory of kvnode, kvctl and kvproxy [default: that of kvbench].
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// The other kvnode of the groups `cpu`, `stores` and `memory` [default for `cpu`: the same program, which shows the noise].
-    /// The group `stores`, and the row `client-cpu` of the group `targets`, use the kvbench beside it.
+    /// The other kvnode of the groups `cpu`, `stores` and `memory` [default for `cpu`: the same program, which shows
+    /// the noise]. The group `stores`, and the row `client-cpu` of the group `targets`, use the kvbench beside it.
     #[arg(long, value_name = "FILE")]
     baseline_kvnode: Option<PathBuf>,
     /// Fails the group `costs` if instructions or allocations exceed their budgets in this file by more than 10%.
