@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 4096;
 pub(crate) const CHUNK_BYTES_MIN: usize = 256 << 10;
 /// The number of size classes. The chunks of each are twice as large as those of the previous one.
 const CLASSES: usize = 8;
-/// The classes up to this size keep a *reserve* of chunks. The larger ones only reuse what was returned.
+/// The classes up to this size keep a *reserve* of chunks. The larger ones only reuse returned chunks.
 const RESERVED_BYTES_MAX: usize = 2 << 20;
 const RESERVED_CLASSES: usize = (RESERVED_BYTES_MAX / CHUNK_BYTES_MIN).ilog2() as usize + 1;
 /// The most chunks in the reserve of one class.

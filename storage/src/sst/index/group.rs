@@ -44,7 +44,7 @@ pub struct Head {
     pub value_bytes: u64,
 }
 
-/// What a record holds about one block.
+/// One block of a group, as the input of [`encode`].
 pub(super) struct Member<'b> {
     pub separator: TreeKey<'b>,
     /// The block's place in the file.

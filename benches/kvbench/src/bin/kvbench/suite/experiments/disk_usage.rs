@@ -1,4 +1,4 @@
-//! Counts what servers ask of the disk, and lets `fio` show what the disk can do.
+//! Counts the disk reads and writes of servers, and measures the disk's own limit with `fio`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
