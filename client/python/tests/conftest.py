@@ -43,6 +43,7 @@ def busiest_leader(cluster):
 def silence(cluster):
     for node in cluster.nodes.values():
         node.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, node.pid, os.WSTOPPED | os.WNOWAIT)
     try:
         yield
     finally:

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 pid, tag, packages = sys.argv[2].split(",", 2)
 sys.path.insert(0, packages)
@@ -25,6 +26,9 @@ keys = [f"{{{tag}}}{name}" for name in writes]
 client.mset({key: 0 for key in keys})
 with ThreadPoolExecutor(len(keys)) as pool:
     os.kill(int(pid), signal.SIGSTOP)
+    # The other threads go on serving until the one that takes the signal gets a core.
+    while any("(stopped)" not in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status")):
+        time.sleep(0.001)
     calls = [pool.submit(write, key) for write, key in zip(writes.values(), keys)]
     time.sleep(7)
     os.kill(int(pid), signal.SIGCONT)
