@@ -94,6 +94,16 @@ pub fn get_in_place(
     )
 }
 
+/// Like [`get_in_place`], for a caller that needs only versions and TTLs. Each value may be empty.
+pub fn get_without_values(
+    client: &Client,
+    keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    max_bytes: u32,
+) -> impl Future<Output = MultiGetResults> {
+    let options = Options { omits_values: true, ..Options::default() };
+    batch::get_packed(&client.mode.0, client.keyspace, batch::pack(keys.into_iter()), options, Some(max_bytes))
+}
+
 /// Returns whether the reads of `run` held at one instant. See [`Run::validation`] for `conflicts`.
 ///
 /// # Errors

@@ -189,6 +189,13 @@ impl BlockCache {
         block_slots.record_miss(number, misses / (self.budget_bytes() / SLOT_WEIGHT).max(1) as u64)
     }
 
+    /// Lets block `number`, which is about to be read, pass the admission policy.
+    pub(crate) fn expect_reuse(&self, block_slots: &BlockSlots, number: usize) {
+        if !block_slots.is_cached(number) {
+            self.should_admit(block_slots, number);
+        }
+    }
+
     /// Changes the budget to `budget` bytes. Excess blocks are evicted, and unneeded chunks are freed.
     ///
     /// The call takes time in proportion to the memory that it frees.

@@ -37,7 +37,7 @@ pub use inherit::SharedTables;
 pub use iter::page::{InPlaceReader, NeedsTask, Page};
 pub(crate) use parts::TreeState;
 pub use parts::{levels::Levels, memtables::Memtables, visibility::Visibility};
-pub use read::DiskGet;
+pub use read::{DiskGet, Outline};
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 pub use trim::TrimBudget;

@@ -7,7 +7,7 @@ use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, ShardId};
 use ringkv_wire::msg::client::{
-    ReadBasis, ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest, WriteResult,
+    ReadBasis, ReadFlags, ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest, WriteResult,
     decode_read_reply, decode_write_reply, encode_write_reply, put_found,
 };
 use ringkv_wire::status::Status;
@@ -38,8 +38,13 @@ fn reads(c: &mut Criterion) {
     group.throughput(Throughput::Elements(KEYS));
     let names: Vec<Bytes> = (0..KEYS).map(key).collect();
     let keys = ReadKeys::new(names.iter().map(|name| (KEYSPACE, name.as_ref())));
-    let request =
-        ReadRequest { header: header(), level: ReadLevel::Linearizable, min_index: 0, is_cached_only: false, keys };
+    let request = ReadRequest {
+        header: header(),
+        level: ReadLevel::Linearizable,
+        min_index: 0,
+        flags: ReadFlags::default(),
+        keys,
+    };
     let mut body = Vec::new();
     request.encode(&mut body);
     let body = Bytes::from(body);

@@ -57,6 +57,8 @@ pub struct Call {
     pub level: Option<ReadLevel>,
     /// Ends a [`Command::GetMany`] once its values exceed this size. The other keys get [`Error::ResultLimit`].
     pub max_result_bytes: Option<u32>,
+    /// Whether a strong read needs only the versions and TTLs of its keys. Each value may then be empty.
+    pub omits_values: bool,
     /// TTL in milliseconds for each put that sets none itself. It also applies to an increment or an append whose key
     /// has no TTL yet.
     pub ttl_ms: Option<u64>,
@@ -180,6 +182,7 @@ impl Call {
             timeout_ms: None,
             level: None,
             max_result_bytes: None,
+            omits_values: false,
             ttl_ms: None,
             expiry_ns: None,
             admission: Admission::Checked,

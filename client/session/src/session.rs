@@ -204,6 +204,7 @@ impl Session {
     pub fn submit(&mut self, now: Now, call: Call) -> CallId {
         let mut times = CallTimes::new(now.boot_ns, self.config.timeout_ms(&call), CallKind::of(&call.command));
         times.admission = call.admission;
+        times.omits_values = call.omits_values;
         if let Some(expiry_ns) = call.expiry_ns {
             times.deadline_ns = times.deadline_ns.min(expiry_ns.get());
             times.expires = true;

@@ -66,7 +66,7 @@ impl<M: Mode> Client<M> {
         self.change_ttl(key.into_bytes(), TtlChange::Clear)
     }
 
-    /// Returns the time until `key` expires. The call costs as much as [`Client::get`], which also returns the TTL.
+    /// Returns the time until `key` expires. [`Client::get`] returns the TTL too, but also fetches the value.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -82,7 +82,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// The errors of [`Client::get`].
     pub fn ttl(&self, key: impl IntoBytes) -> Request<'_, Ttl, Get, M> {
-        self.get(key).finish_with(|reply| {
+        self.get(key).omit_value().finish_with(|reply| {
             Ok(results::get(reply)?.map_or(Ttl::Absent, |found| found.ttl.map_or(Ttl::Never, Ttl::Remaining)))
         })
     }

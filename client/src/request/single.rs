@@ -17,6 +17,7 @@ pub struct Get {
     key: ReadKey,
     level: Option<ReadLevel>,
     wants_source: bool,
+    omits_value: bool,
 }
 
 /// The operation of [`Client::put`].
@@ -63,7 +64,7 @@ impl<M: Mode> Client<M> {
     #[inline]
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Value>, Get, M> {
         let key = key.borrowed_bytes().and_then(ReadKey::inline).unwrap_or_else(|| key.into_bytes().into());
-        Request::new(self, Get { key, level: None, wants_source: false }, results::get)
+        Request::new(self, Get { key, level: None, wants_source: false, omits_value: false }, results::get)
     }
 
     /// Sets `key` to `value` and returns the version of the write.
@@ -114,6 +115,10 @@ impl<T, M: Mode, F> Request<'_, T, Get, M, F> {
     /// Sets the consistency level. The default is [`Builder::read_level`](crate::Builder::read_level).
     pub fn read_level(self, level: ReadLevel) -> Self {
         self.edit(|get| get.level = Some(level))
+    }
+
+    pub(crate) fn omit_value(self) -> Self {
+        self.edit(|get| get.omits_value = true)
     }
 }
 
@@ -199,12 +204,12 @@ impl Operation for Get {
             false => Command::Get { keyspace, key: Bytes::copy_from_slice(&self.key) },
             true => Command::GetMany { keyspace, keys: self.key.into() },
         };
-        Call { level: self.level, ..Call::new(command) }
+        Call { level: self.level, omits_values: self.omits_value, ..Call::new(command) }
     }
 
     #[inline]
     fn into_get(self, keyspace: KeyspaceId) -> Result<GetCall, Get> {
-        match self.wants_source {
+        match self.wants_source || self.omits_value {
             false => Ok(GetCall { keyspace, key: self.key, mode: GetMode::Strong(self.level), timeout_ms: None }),
             true => Err(self),
         }

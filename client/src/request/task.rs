@@ -77,6 +77,7 @@ pub(crate) struct Options {
     pub level: Option<ReadLevel>,
     pub ttl_ms: Option<u64>,
     pub admission: Admission,
+    pub omits_values: bool,
 }
 
 impl Options {
@@ -85,8 +86,8 @@ impl Options {
     }
 
     pub fn call(self, command: Command) -> Call {
-        let Options { timeout, level, ttl_ms, admission } = self;
-        Call { timeout_ms: timeout.map(to_ms), level, ttl_ms, admission, ..Call::new(command) }
+        let Options { timeout, level, ttl_ms, admission, omits_values } = self;
+        Call { timeout_ms: timeout.map(to_ms), level, ttl_ms, admission, omits_values, ..Call::new(command) }
     }
 }
 

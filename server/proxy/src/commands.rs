@@ -223,6 +223,11 @@ impl Op {
         matches!(self, Op::Read(..) | Op::Mget(_) | Op::Exists(_))
     }
 
+    /// Returns whether the reply to a [lookup](Op::is_lookup) depends on the values of its keys.
+    pub fn needs_values(&self) -> bool {
+        !matches!(self, Op::Exists(_) | Op::Read(_, View::Type | View::Ttl(_) | View::ExpireTime(_)))
+    }
+
     /// Returns the size of the keys and values among the arguments.
     pub fn argument_bytes(&self) -> usize {
         match self {

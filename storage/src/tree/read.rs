@@ -9,6 +9,7 @@ use crate::engine::EngineState;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange, Record, Value};
 use crate::memtable::Probe;
+use crate::sst::index::Head;
 use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::iter::{MergeIter, SkipCounters};
 use crate::tree::version::{LOOKUP_BATCH_KEYS, ResumePoint, SearchState, Version};
@@ -28,12 +29,51 @@ pub struct DiskGet<D: Disk> {
     log_time_ms: u64,
 }
 
+/// A [`Value`] whose bytes are left out if they are more than the reader needs.
+#[derive(Debug)]
+pub struct Outline {
+    /// Version of the write.
+    pub version: u64,
+    /// Log time in milliseconds at which the value expires, or [`NEVER_MS`](crate::key::NEVER_MS).
+    pub expiry_ms: u64,
+    /// The length of the value.
+    pub value_bytes: usize,
+    /// The value, unless it is left out.
+    pub value: Option<Bytes>,
+}
+
 impl<D: Disk> DiskGet<D> {
+    fn lookup_key(&self) -> LookupKey<'_> {
+        LookupKey { keyspace: self.keyspace, key: &self.key, hash: self.hash }
+    }
+
+    /// Has even a full cache keep the block, because the key will soon be looked up again.
+    pub fn expect_reuse(&self) {
+        if let Some((table, block)) = self.version.block_at(self.resume, self.lookup_key()) {
+            self.engine.cache.expect_reuse(table.cache_ref().1, block);
+        }
+    }
+
+    /// Like [`DiskGet::read`], but leaves out a value of more than `bytes_max`. A large one then needs no read.
+    pub async fn read_up_to(self, bytes_max: usize) -> Result<Option<Outline>, StorageError> {
+        if bytes_max < usize::MAX
+            && let Some(Head { version, expiry_ms, value_bytes, .. }) =
+                self.version.find_head(self.resume, &self.engine.cache, self.lookup_key())
+            && value_bytes > bytes_max as u64
+        {
+            let outline = Outline { version, expiry_ms, value_bytes: value_bytes as usize, value: None };
+            return Ok((expiry_ms > self.log_time_ms).then_some(outline));
+        }
+        Ok(self.read().await?.map(|Value { value, version, expiry_ms }| {
+            let value_bytes = value.len();
+            Outline { version, expiry_ms, value_bytes, value: (value_bytes <= bytes_max).then_some(value) }
+        }))
+    }
+
     /// Returns the key's value. For the errors, see [`Tree::get`](super::Tree::get).
     pub async fn read(self) -> Result<Option<Value>, StorageError> {
         let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
-        let key = LookupKey { keyspace: self.keyspace, key: &self.key, hash: self.hash };
-        let found = self.version.resume_get(self.resume, &cache, key).await?;
+        let found = self.version.resume_get(self.resume, &cache, self.lookup_key()).await?;
         Ok(found.value().filter(|value| value.expiry_ms > self.log_time_ms))
     }
 }
@@ -89,6 +129,13 @@ impl<D: Disk> Reader<'_, D> {
         on_result: impl FnMut(Lookup<'_>),
     ) {
         self.look_up(keys.into_iter(), on_result, |_, _| {});
+    }
+
+    /// Returns whether a lookup of `key` would reach the tables: the tree owns the key, and no memtable has it.
+    pub fn reaches_tables(&self, key: LookupKey<'_>) -> bool {
+        let memtables = self.memtables.borrow();
+        let record = memtables.active.get(key.tree_key(), key.hash).or_else(|| memtables.get_from_frozen(key));
+        record.is_none() && self.visibility.lookup_filter().as_ref().is_none_or(|owns| owns(key.tree_key()))
     }
 
     #[inline]

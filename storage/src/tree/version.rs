@@ -11,7 +11,7 @@ use crate::error::StorageError;
 use crate::key::{KeyRange, Record};
 use crate::limits::LAST_LEVEL;
 use crate::manifest::{FlushPoint, TableEntry, TreeRecord};
-use crate::sst::index::Seek;
+use crate::sst::index::{Head, Seek};
 use crate::sst::reader::{GetResult, Table, find_in};
 use crate::tree::run::{LiveTable, Run};
 use crate::tree::{Lookup, LookupKey};
@@ -396,6 +396,29 @@ impl<D: Disk> Version<D> {
                 LookupStep::Done(found) => return Ok(found),
                 LookupStep::NeedsIo(next) => resume = next,
             }
+        }
+    }
+
+    /// Returns the table and the block that a lookup needs next, if the index has told them.
+    pub(crate) fn block_at(&self, resume: ResumePoint, key: LookupKey<'_>) -> Option<(&Table<D>, usize)> {
+        table_for(&self.runs[resume.run], key).ok()?.zip(resume.block)
+    }
+
+    /// Continues a lookup without a read. Returns the key's head if its newest record is a large value with one.
+    pub(crate) fn find_head(
+        &self,
+        mut resume: ResumePoint,
+        cache: &impl BlockSource,
+        key: LookupKey<'_>,
+    ) -> Option<Head> {
+        loop {
+            let (table, block) = self.block_at(resume, key)?;
+            let head = table.head(block)?;
+            if (head.key.0, &head.key.1[..]) == key.tree_key() {
+                return Some(head);
+            }
+            let LookupStep::NeedsIo(next) = self.get_cached(resume.run + 1, cache, key).ok()? else { return None };
+            resume = next;
         }
     }
 

@@ -24,8 +24,8 @@ use ringkv_wire::ids::{
     ClientId, ClusterId, Generation, Incarnation, KeyspaceId, MemberId, NodeId, ReplicaId, ShardId, StoreId,
 };
 use ringkv_wire::msg::client::{
-    ReadBasis, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
-    encode_write_reply, put_read_result,
+    ReadBasis, ReadFlags, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest,
+    WriteResult, encode_write_reply, put_read_result,
 };
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::node;
@@ -119,7 +119,8 @@ fn entry() -> Entry {
 
 pub fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
-    let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, is_cached_only: false, keys };
+    let read =
+        ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, flags: ReadFlags::default(), keys };
     let range = KeyRange::new("a", "n");
     let scan = ScanRequest {
         range: range.clone(),

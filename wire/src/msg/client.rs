@@ -94,10 +94,30 @@ pub struct ReadRequest {
     pub level: ReadLevel,
     /// The highest index of the shard that the client has seen. Only a bounded read carries it; otherwise it is 0.
     pub min_index: u64,
-    /// Whether a key that needs the disk gets [`ReadResult::Uncached`], so that the other keys do not wait for it.
-    pub is_cached_only: bool,
+    /// What the store may leave out.
+    pub flags: ReadFlags,
     /// 1 to 1,024 keys.
     pub keys: ReadKeys,
+}
+
+/// The work that a read part spares the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadFlags {
+    /// Whether a key that needs the disk gets [`ReadResult::Uncached`], so that the other keys do not wait for it.
+    pub is_cached_only: bool,
+    /// Whether each key that exists gets an empty value, with its true version and TTL.
+    pub omits_values: bool,
+}
+
+impl ReadFlags {
+    fn to_wire(self) -> u8 {
+        u8::from(self.is_cached_only) | u8::from(self.omits_values) << 1
+    }
+
+    fn from_wire(bits: u8) -> Result<ReadFlags, WireError> {
+        ensure(bits < 4, "read flags", bits.into())?;
+        Ok(ReadFlags { is_cached_only: bits & 1 != 0, omits_values: bits & 2 != 0 })
+    }
 }
 
 /// The encoded keys of a read part. They are validated once and then borrowed from the message.
@@ -176,7 +196,7 @@ impl ReadRequest {
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut part = ReadPartWriter::begin(out);
         self.keys.iter().for_each(|(keyspace, key)| part.add(keyspace, key));
-        part.end(&self.header, self.level, self.min_index, self.is_cached_only);
+        part.end(&self.header, self.level, self.min_index, self.flags);
     }
     /// Like [`ReadRequest::encode`] with a `min_index` of 0, but takes the keys from an iterator.
     pub fn encode_from_iter<'k>(
@@ -187,7 +207,7 @@ impl ReadRequest {
     ) {
         let mut part = ReadPartWriter::begin(out);
         keys.for_each(|(keyspace, key)| part.add(keyspace, key));
-        part.end(header, level, 0, false);
+        part.end(header, level, 0, ReadFlags::default());
     }
     /// Decodes all parts of a read message. It must have at least one part, and at most 1,024 keys in total.
     pub fn decode_all(mut body: Bytes) -> Result<Vec<ReadRequest>, WireError> {
@@ -197,14 +217,14 @@ impl ReadRequest {
             let mut r = Reader::new(body);
             let header = RequestHeader::decode(&mut r)?;
             let code = r.u8()?;
-            let is_cached_only = r.variant("flag cached only")?;
+            let flags = ReadFlags::from_wire(r.u8()?)?;
             let count = r.u32()? as usize;
             let (level, min_index) = ReadLevel::decode(code, &mut r)?;
             keys += count;
             check_limit("keys", keys, limits::OPERATIONS_MAX)?;
             body = r.into_remaining();
             let keys = ReadKeys::decode(&mut body, count)?;
-            parts.push(ReadRequest { header, level, min_index, is_cached_only, keys });
+            parts.push(ReadRequest { header, level, min_index, flags, keys });
             if body.is_empty() {
                 return Ok(parts);
             }
@@ -247,7 +267,7 @@ impl<'o> ReadPartWriter<'o> {
     ///
     /// # Panics
     /// If the part has more than [`limits::OPERATIONS_MAX`] keys.
-    pub fn end(self, header: &RequestHeader, level: ReadLevel, min_index: u64, is_cached_only: bool) {
+    pub fn end(self, header: &RequestHeader, level: ReadLevel, min_index: u64, flags: ReadFlags) {
         let ReadPartWriter { out, start, keys } = self;
         assert!(keys <= limits::OPERATIONS_MAX, "too many keys in a read part: {keys}");
         if keys == 0 {
@@ -257,7 +277,7 @@ impl<'o> ReadPartWriter<'o> {
         let end = out.len();
         header.encode(out);
         out.put_u8(level.to_wire().0);
-        out.put_u8(is_cached_only.into());
+        out.put_u8(flags.to_wire());
         out.put_u32(keys as u32);
         level.encode_bound(min_index, out);
         out.copy_within(end..end + PART_HEADER_BYTES, start);

@@ -68,6 +68,8 @@ pub enum Feature {
     RefusalReports,
     /// Tables of version 5, which a snapshot sends to other nodes.
     GroupedIndexes,
+    /// Reads whose results have no values.
+    OmittedValues,
 }
 
 impl Feature {
@@ -79,7 +81,8 @@ impl Feature {
             | Feature::PastOwners
             | Feature::ClockReadings
             | Feature::RefusalReports
-            | Feature::GroupedIndexes => 14,
+            | Feature::GroupedIndexes
+            | Feature::OmittedValues => 14,
         }
     }
 }

@@ -91,6 +91,8 @@ pub(crate) struct CallTimes {
     pub deadline_ns: u64,
     /// True if the stores must refuse the call's writes after the deadline.
     pub expires: bool,
+    /// See [`Call::omits_values`](crate::Call::omits_values).
+    pub omits_values: bool,
     /// The kind under which the statistics count the call, if they do.
     pub kind: Option<CallKind>,
     pub admission: Admission,
@@ -102,7 +104,8 @@ impl CallTimes {
     #[inline]
     pub fn new(start_ns: u64, timeout_ms: u64, kind: Option<CallKind>) -> CallTimes {
         let deadline_ns = start_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
-        CallTimes { start_ns, deadline_ns, expires: false, kind, admission: Admission::Checked, queue: None }
+        let admission = Admission::Checked;
+        CallTimes { start_ns, deadline_ns, expires: false, omits_values: false, kind, admission, queue: None }
     }
 
     #[inline]

@@ -143,6 +143,7 @@ impl<'a> Batch<'a> {
         match job {
             Job::Op(op) if op.is_lookup() => {
                 let fits = self.is_read_only || op.read_keys().iter().all(|key| unused_or(key, Access::Read));
+                self.reads.needs_values |= fits && op.needs_values();
                 if fits && multi_key.covers(op) {
                     let first = self.reads.uses.len();
                     self.reads.atomic.push_back(first..first + op.read_keys().len());

@@ -15,7 +15,7 @@ use crate::resp::write;
 use atomic::{Observed, Validation};
 use bytes::Bytes;
 use ringkv::Error;
-use ringkv::internal::{Detail, ErrorExt, get_in_place};
+use ringkv::internal::{Detail, ErrorExt, get_in_place, get_without_values};
 use ringkv_wire::value::Value;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -35,6 +35,8 @@ pub struct Reads<'a> {
     pub atomic: VecDeque<Range<usize>>,
     /// The end in `uses` of each command, if no command may return an older state than an earlier one.
     pub ends: Vec<usize>,
+    /// Whether any command needs more than a key's existence, version and TTL.
+    pub needs_values: bool,
 }
 
 /// Counts values that the backend holds against a client's memory, until it is dropped.
@@ -185,7 +187,10 @@ impl<'a> Reader<'a> {
         if let Some(lww) = &self.database.lww {
             return Box::pin(eventual::get_many(lww, &keys.collect::<Vec<_>>(), CALL_BYTES_MAX as usize)).await;
         }
-        let found = get_in_place(&self.database.client, keys, None, Some(CALL_BYTES_MAX)).await;
+        let found = match self.reads.needs_values {
+            true => get_in_place(&self.database.client, keys, None, Some(CALL_BYTES_MAX)).await,
+            false => get_without_values(&self.database.client, keys, CALL_BYTES_MAX).await,
+        };
         self.validation.record_sources(&self.window, &found);
         found.into_iter().map(|found| Ok(found?)).collect()
     }

@@ -8,6 +8,7 @@ mod contention;
 mod differential;
 mod eventual;
 mod killed;
+mod large_values;
 mod multi_key;
 mod order;
 mod pipelines;

@@ -12,6 +12,7 @@ mod effects;
 mod in_place;
 mod input;
 mod lifecycle;
+mod objects;
 mod report;
 mod scan;
 mod space;

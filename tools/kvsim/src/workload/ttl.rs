@@ -26,7 +26,8 @@ pub(super) async fn read_around_expiry(job: &Job) {
         if rng.ratio(1, 5) {
             drop(job.atomic(Command { conditions: Vec::new(), steps: vec![step(&key, Action::Get)] }).await);
         } else {
-            drop(job.get(&key).await);
+            let get = job.new_call(SessionCommand::Get { keyspace: KEYSPACE, key: key.clone() });
+            job.submit(Call { omits_values: ttl_ms.is_multiple_of(2), ..get }).await;
         }
         job.sleep_ms(rng.between(0, spread_ms)).await;
     }

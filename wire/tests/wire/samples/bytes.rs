@@ -50,6 +50,9 @@ pub const READ: &str = "
 /// §6.2: a part with the flag *cached only*.
 pub const CACHED_READ: &str =
     "05000001 02000000 0400000000000000 dc050000 0000 01 01 01000000 00000000 01000000 0100 61";
+/// §6.2: a part without values.
+pub const VALUELESS_READ: &str =
+    "05000001 02000000 0400000000000000 dc050000 0000 01 02 01000000 00000000 01000000 0100 61";
 /// §6.2: a part with found, absent, retry and unreadable results, a part rejected as not leader, and a stale part.
 pub const READ_REPLY: &str = "
     05000001 02000000 00 01 0100 02000000 0400000000000000 eeffc01800000000 4d00000000000000 04000000 00000000 00

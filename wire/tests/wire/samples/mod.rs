@@ -330,7 +330,7 @@ fn client() -> Vec<Sample> {
 fn reads() -> Vec<Sample> {
     let read = |header, level, keys: &[(KeyspaceId, &[u8])]| {
         let keys = ReadKeys::new(keys.iter().copied());
-        encoded(|out| ReadRequest { header, level, min_index: 77, is_cached_only: false, keys }.encode(out))
+        encoded(|out| ReadRequest { header, level, min_index: 77, flags: ReadFlags::default(), keys }.encode(out))
     };
     let other = ShardId(SHARD.0 + 1);
     let bounded = ReadLevel::Bounded(std::time::Duration::from_millis(200));
@@ -348,10 +348,13 @@ fn reads() -> Vec<Sample> {
     };
     let keys = ReadKeys::new([(KeyspaceId(1), &b"a"[..])].into_iter());
     let level = ReadLevel::Linearizable;
-    let cached = ReadRequest { header: header(0), level, min_index: 0, is_cached_only: true, keys };
+    let flags = ReadFlags { is_cached_only: true, omits_values: false };
+    let cached = ReadRequest { header: header(0), level, min_index: 0, flags, keys };
+    let valueless = ReadRequest { flags: ReadFlags { is_cached_only: false, omits_values: true }, ..cached.clone() };
     vec![
         unchecksummed("read", bytes::READ, reads.concat(), round_trip),
         unchecksummed("cached read", bytes::CACHED_READ, encoded(|out| cached.encode(out)), round_trip),
+        unchecksummed("read without values", bytes::VALUELESS_READ, encoded(|out| valueless.encode(out)), round_trip),
         unchecksummed(
             "read reply",
             bytes::READ_REPLY,

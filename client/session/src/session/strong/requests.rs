@@ -15,7 +15,7 @@ use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::{ReadPartWriter, WriteRequest};
+use ringkv_wire::msg::client::{ReadFlags, ReadPartWriter, WriteRequest};
 use ringkv_wire::prefetch::prefetch;
 use ringkv_wire::protocol::Feature;
 
@@ -182,10 +182,12 @@ impl BatchHandler<'_> {
         let epoch = self.map.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let is_lone_key = conn.reads.in_flight_keys() == 0 && self.shards[s].reads.queue.len() == 1;
+        let has_feature = |feature| self.map.current.as_ref().is_some_and(|map| map.has_feature(feature));
         let is_cached_only = lane == Lane::Linearizable
             && !is_lone_key
             && conn.reads.is_store_slow(now.boot_ns)
-            && self.map.current.as_ref().is_some_and(|map| map.has_feature(Feature::CachedReads));
+            && has_feature(Feature::CachedReads);
+        let mut omits_values = true;
         let shard = &mut self.shards.states[s];
         let batch = &mut conn.read_batch;
         let fitting_keys = REQUEST_BYTES_MAX.checked_div(shard.large_value_bytes).unwrap_or(usize::MAX).max(1);
@@ -211,6 +213,8 @@ impl BatchHandler<'_> {
                 break;
             }
             level = Some(read.level);
+            // A part of their own for the keys that need no value would break up the batches of a mixed load.
+            omits_values &= read.times.omits_values;
             latest_ns = read.times.deadline_ns.max(latest_ns);
             timeout_ns = read.times.timeout_ns();
             queued_ns += now.boot_ns - read.times.start_ns;
@@ -224,7 +228,8 @@ impl BatchHandler<'_> {
         let keys = items.len();
         let header = shard.header(epoch, self.config.remaining_ms(now, latest_ns), attempt);
         let (level, min_index) = shard.seen_index.constrain(now, level.unwrap_or_default());
-        part.end(&header, level, min_index, is_cached_only);
+        let flags = ReadFlags { is_cached_only, omits_values: omits_values && has_feature(Feature::OmittedValues) };
+        part.end(&header, level, min_index, flags);
         if keys == 0 {
             return;
         }

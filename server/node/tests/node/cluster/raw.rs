@@ -8,7 +8,8 @@ use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
-    self, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
+    self, ReadFlags, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest,
+    WriteResult,
 };
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -138,7 +139,7 @@ impl RawClient {
             header: self.header(key),
             level: ReadLevel::Linearizable,
             min_index: 0,
-            is_cached_only: false,
+            flags: ReadFlags::default(),
             keys,
         };
         let mut body = Vec::new();

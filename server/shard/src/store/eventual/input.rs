@@ -3,8 +3,8 @@
 //! Every write and every merge reads its keys first. Jobs wait for the disk independently of each other, so a slow key
 //! does not hold up its shard.
 
+use super::objects::{Objects, size};
 use super::{EventualTaskResult, Machine, TOMBSTONE_BYTES, Token};
-use crate::host::StoreDisk;
 use crate::metrics::Operation;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::EventualHandler;
@@ -12,21 +12,15 @@ use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
 use ringkv_core::eventual::{ClientRequest, Input, Local};
 use ringkv_core::share::{FairQueue, Shares, Tenant};
-use ringkv_storage::tree::{Lookup, LookupKey, Tree};
-use ringkv_wire::eventual::log::OBJECTS;
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message};
 use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
-use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
 
 /// Size of the objects after which one step reads no further keys.
 pub(super) const STEP_BYTES: usize = 1 << 20;
-/// Number of keys that are looked up together, in memory or on disk.
-const LOOKUP_KEYS: usize = 16;
 /// Maximum number of jobs of one lane that read from the disk at the same time.
 const LOADS_MAX: usize = 16;
 /// The bytes that a job counts besides its message.
@@ -287,15 +281,15 @@ impl EventualHandler<'_> {
             _ if lacks_memory => Err(Status::Busy),
             state => state.ok_or(Status::Moved),
         };
-        let locals = match state.map(|state| (state, look_up(&state.tree, &job.input, loaded))) {
-            Ok((_, Some(locals))) => locals,
-            Ok((state, None)) => {
+        let locals = match state.map(|state| (state, Objects::of(&state.tree, &job.input, loaded))) {
+            Ok((_, objects)) if objects.is_complete() => objects.locals,
+            Ok((state, objects)) => {
                 let tree = state.tree.clone();
                 let index = state.replica.journal().sealed_index();
                 self.eventual.queues.loads[job.lane() as usize] += 1;
                 let is_for_client = matches!(job.input, Input::Client(_));
                 let task = async move {
-                    let locals = load(&tree, &job.input).await;
+                    let locals = objects.load(&tree, &job.input).await;
                     TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals)))
                 };
                 return if is_for_client { self.env.spawn_read(task) } else { self.env.spawn(task) };
@@ -350,57 +344,4 @@ impl EventualHandler<'_> {
         }
         self.run_job(now, job, locals);
     }
-}
-
-fn size(local: &Local) -> usize {
-    if let Local::Found(object, _) = local { object.len() } else { 0 }
-}
-
-/// Returns the objects of the input's first keys, or `None` if a key is neither in memory nor in `loaded`.
-fn look_up(tree: &Tree<StoreDisk>, input: &Input<Token>, loaded: Vec<Local>) -> Option<Vec<Local>> {
-    let count = if loaded.is_empty() { usize::MAX } else { loaded.len() };
-    let mut locals = Vec::with_capacity(LOOKUP_KEYS);
-    let mut loaded = loaded.into_iter();
-    let mut bytes = 0;
-    let mut needs_disk = false;
-    while bytes < STEP_BYTES && !needs_disk && locals.len() < count && input.key(locals.len()).is_some() {
-        let keys = (locals.len()..count.min(locals.len() + LOOKUP_KEYS)).map_while(|position| input.key(position));
-        let mut packer = Packer::new(keys.clone().count());
-        tree.reader().multi_get_cached(keys.map(|key| LookupKey::new(OBJECTS, key.as_bytes())), |found| {
-            let local = match (found, loaded.next()) {
-                _ if bytes >= STEP_BYTES || needs_disk => return,
-                (Lookup::Found { version, value, buffer: Some(buffer), .. }, _) => {
-                    Local::Found(buffer.slice_ref(value), version)
-                }
-                (Lookup::Found { version, value, .. }, _) => Local::Found(packer.concat([value]), version),
-                (Lookup::Absent, _) => Local::Absent,
-                (Lookup::NeedsIo, Some(loaded)) => loaded,
-                (Lookup::NeedsIo, None) => return needs_disk = true,
-            };
-            bytes += size(&local);
-            locals.push(local);
-        });
-    }
-    (!needs_disk).then_some(locals)
-}
-
-/// Reads the objects of the input's first keys.
-async fn load(tree: &Tree<StoreDisk>, input: &Input<Token>) -> Vec<Local> {
-    let gets = (0..).map_while(|position| input.key(position)).map(|key| tree.get(OBJECTS, key.as_bytes()));
-    let mut results = stream::iter(gets).buffered(LOOKUP_KEYS);
-    let mut locals = Vec::new();
-    let mut bytes = 0;
-    while bytes < STEP_BYTES
-        && let Some(result) = results.next().await
-    {
-        let local = match result {
-            // The copy keeps the object from pinning its block.
-            Ok(Some(found)) => Local::Found(Bytes::copy_from_slice(&found.value), found.version),
-            Ok(None) => Local::Absent,
-            Err(_) => Local::Unreadable,
-        };
-        bytes += size(&local);
-        locals.push(local);
-    }
-    locals
 }

@@ -80,6 +80,8 @@ struct PendingKey {
     /// The greatest staleness that the call accepts, or `None` for any.
     bound: Option<Duration>,
     is_linearizable: bool,
+    /// Whether a read accepts an empty value in place of the true one.
+    omits_value: bool,
     /// The fingerprint of a write, or 0.
     fingerprint: u64,
     is_command: bool,
@@ -207,6 +209,7 @@ impl Checker {
                 started_ns: now_ns,
                 bound,
                 is_linearizable,
+                omits_value: call.omits_values,
                 fingerprint,
                 is_command,
             })
@@ -354,6 +357,9 @@ fn earlier_ns(at_ns: u64, by: Duration) -> u64 {
 /// Returns whether a read of the state at `index` can return `found`.
 fn is_read_at(shard: &ShardModel, pending: &PendingKey, found: Option<&Value>, index: u64) -> bool {
     match (shard.get(pending.keyspace, &pending.key, index), found) {
+        (Some(record), Some(found)) if pending.omits_value && found.value.is_empty() => {
+            record.matches(&Value { value: record.value.clone(), ..found.clone() }, shard.log_time_ms(index))
+        }
         (Some(record), Some(found)) => record.matches(found, shard.log_time_ms(index)),
         (None, None) => true,
         _ => false,

@@ -60,6 +60,57 @@ fn read_or_validation_reads_only_its_misses_and_each_once() {
 }
 
 #[test]
+fn calls_that_return_no_value_read_no_large_one() {
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..Setup::static_map().limits };
+    let harness = Setup { limits: StoreLimits { table_bytes: 8 << 20, ..limits }, ..Setup::static_map() }.start();
+    let key = |n: usize| Bytes::from(format!("large{n:02}"));
+    let get = |n| Call::new(SessionCommand::Get { keyspace: KEYSPACE, key: key(n) });
+    let submit = |call| {
+        let client = harness.caller.client.clone();
+        harness.run(async move { client.submit(call).await })
+    };
+    let put = |n| {
+        let put = SessionCommand::Put { keyspace: KEYSPACE, key: key(n), value: vec![7; 100_000].into() };
+        let Completion::Write(Ok(ack)) = submit(Call { ttl_ms: Some(3_600_000), ..Call::new(put) }) else { panic!() };
+        ack.version
+    };
+    let versions = Vec::from_iter((0..20).map(put));
+    harness.sleep(60_000);
+    let reads = || harness.cluster.nodes.iter().map(|node| node.latency.reads()).sum::<u64>();
+    let before = reads();
+    for n in [0, 1, 19] {
+        let Completion::Get(Ok(Some(found))) = submit(Call { omits_values: true, ..get(n) }) else { panic!() };
+        assert!(found.version == versions[n] && found.ttl.is_some() && found.value.is_empty());
+    }
+    let payload = encode_request(&[(key(2), Observation::Version(versions[2]))]);
+    let query = Query { shard: SHARD, keyspace: KEYSPACE, kind: QueryKind::Validate, payload };
+    assert!(matches!(submit(Call::new(SessionCommand::Query(query))), Completion::Query(Ok(_))));
+    assert!(matches!(submit(Call::new(compare_and_set((key(3), versions[3])))), Completion::Atomic(Ok(_))));
+    assert!(matches!(submit(Call::new(compare_and_set((key(4), versions[3])))), Completion::Atomic(Err(_))));
+    assert_eq!(reads(), before);
+    assert!(matches!(submit(get(5)), Completion::Get(Ok(Some(found))) if found.value.len() == 100_000));
+    assert_eq!(reads(), before + 1);
+}
+
+#[test]
+fn sole_replica_reads_the_key_of_a_command_once() {
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 256 << 10, ..Setup::static_map().limits };
+    let harness = Setup { nodes: 1, limits: StoreLimits { table_bytes: 8 << 20, ..limits }, ..Setup::static_map() };
+    let harness = harness.start();
+    let keys: Vec<Bytes> = (0..KEYS).map(|n| Bytes::from(format!("key{n}"))).collect();
+    let versions = put_blocks(&harness, &keys);
+    harness.sleep(60_000);
+    let fill_cache = |key: &Bytes| SessionCommand::Get { keyspace: KEYSPACE, key: key.clone() };
+    call_all(&harness, keys[100..300].iter().map(fill_cache).collect());
+    let before = harness.cluster.nodes[0].latency.reads();
+    for swap in keys.into_iter().zip(versions).skip(400).take(20).map(compare_and_set) {
+        assert!(matches!(call_all(&harness, vec![swap])[0], Completion::Atomic(Ok(_))));
+    }
+    let reads = harness.cluster.nodes[0].latency.reads() - before;
+    assert!((15..=22).contains(&reads), "{reads} reads");
+}
+
+#[test]
 fn cached_get_does_not_wait_for_the_cache_misses_of_its_client() {
     // The simulator delays some wake-ups by 30 ms, so the disk must be much slower.
     const DISK_MS: u64 = 200;

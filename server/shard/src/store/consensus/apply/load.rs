@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringkv_core::command::{Stored, reads};
 use ringkv_storage::error::StorageError;
-use ringkv_storage::tree::{DiskGet, Lookup, LookupKey, Tree};
+use ringkv_storage::tree::{DiskGet, Lookup, LookupKey, Outline, Tree};
 use ringkv_wire::command::Command;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
@@ -168,8 +168,13 @@ impl ApplyHandler<'_> {
         // Each lookup sees the tree as of this call. Sorted keys that share a block also share its disk read.
         self.env.spawn_scan(async move {
             let gets = stream::iter(missing).map(async |(wanted, get)| {
-                let stored =
-                    get.read().await?.map(|it| Stored::copy(it.version, it.expiry_ms, &it.value, wanted.bytes));
+                let found = get.read_up_to(wanted.bytes).await?;
+                let stored = found.map(|Outline { version, expiry_ms, value_bytes, value }| Stored {
+                    version,
+                    expiry_ms,
+                    len: value_bytes,
+                    value,
+                });
                 Ok(((wanted.keyspace, wanted.key), Loaded { applied, stored }))
             });
             let loaded = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_collect().await;

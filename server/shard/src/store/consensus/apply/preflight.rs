@@ -119,7 +119,10 @@ impl WriteHandler<'_> {
 
 /// Reads the `wanted` keys, and returns those that fail.
 async fn try_keys(wanted: Vec<(Wanted, DiskGet<StoreDisk>)>) -> BTreeSet<(KeyspaceId, Bytes)> {
-    let gets = stream::iter(wanted).map(async |(key, get)| get.read().await.is_err().then(|| key.name()));
+    let gets = stream::iter(wanted).map(async |(key, get)| {
+        get.expect_reuse();
+        get.read_up_to(key.bytes).await.is_err().then(|| key.name())
+    });
     gets.buffer_unordered(CONCURRENT_GETS_MAX).filter_map(std::future::ready).collect().await
 }
 

@@ -21,11 +21,11 @@ use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::throttle::yield_budget::yield_now;
-use ringkv_storage::tree::{DiskGet, Lookup, LookupKey, Value};
+use ringkv_storage::tree::{DiskGet, Lookup, LookupKey, Outline};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
-    RESULT_HEADER_BYTES, ReadBasis, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
-    put_found_without_value, put_read_result,
+    RESULT_HEADER_BYTES, ReadBasis, ReadFlags, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader,
+    put_found, put_found_without_value, put_read_result,
 };
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::msg::watch::POLL_WAIT_MS;
@@ -69,8 +69,7 @@ pub(crate) struct PendingRead {
     pub(crate) on_locked: OnLocked,
     /// The leader's log time when the read began to wait for an expiry, ms; 0 if it has not waited.
     pub(crate) waited_from_ms: u64,
-    /// Whether the client requests the keys that need the disk again, instead of waiting for them.
-    pub(crate) is_cached_only: bool,
+    pub(crate) flags: ReadFlags,
     /// The longest time for which a long poll is held, ms.
     pub(crate) wait_ms_max: u16,
 }
@@ -116,7 +115,7 @@ impl PendingRead {
             on_expired: OnExpired::Await,
             on_locked: OnLocked::Wait,
             waited_from_ms: 0,
-            is_cached_only: false,
+            flags: ReadFlags::default(),
             // A call's timeout allows for one whole wait, which an earlier attempt may have used.
             wait_ms_max: POLL_WAIT_MS as u16 / if header.attempt == 0 { 1 } else { 8 },
         }
@@ -283,6 +282,10 @@ impl ReadHandler<'_> {
                     expired_ms = expired_ms.max(expiry_ms);
                     put_read_result(&ReadResult::Retry, out);
                 }
+                Lookup::Found { version, expiry_ms, .. } if read.flags.omits_values => {
+                    bytes += RESULT_HEADER_BYTES;
+                    put_found(version, &[], ttl_left(expiry_ms, now_ms), out);
+                }
                 Lookup::Found { version, value, buffer, expiry_ms } if fits_in_reply(bytes, value.len()) => {
                     bytes += RESULT_HEADER_BYTES + value.len();
                     if bytes <= max_bytes {
@@ -291,7 +294,7 @@ impl ReadHandler<'_> {
                 }
                 Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
                 Lookup::Absent => put_read_result(&ReadResult::Absent, out),
-                Lookup::NeedsIo if read.is_cached_only => put_read_result(&ReadResult::Uncached, out),
+                Lookup::NeedsIo if read.flags.is_cached_only => put_read_result(&ReadResult::Uncached, out),
                 Lookup::NeedsIo => {
                     let offset = out.len() + shared.bytes - results_start;
                     misses.push(Miss { position: looked_up, offset, result: ReadResult::Retry });
@@ -338,18 +341,21 @@ impl ReadHandler<'_> {
         let id = self.env.config.id;
         let has_peers = self.shards[slot].replica.has_peers();
         held.add(gets.len() * LOOKUP_BYTES);
-        let gets = gets.into_iter().enumerate().map(|(miss, get)| get.read().map(move |got| (miss, got)));
+        let bytes_max = if read.flags.omits_values { 0 } else { usize::MAX };
+        let gets = gets.into_iter().enumerate();
+        let gets = gets.map(move |(miss, get)| get.read_up_to(bytes_max).map(move |got| (miss, got)));
         let key = self.shards[slot].key();
         let now_ms = self.shards.read_time_ms(slot, &header);
         self.env.spawn_read(async move {
             Activity::DiskRead.enter();
             let expired_ms = Cell::new(0);
-            let result = |got: Result<Option<Value>, StorageError>| match got {
+            let result = |got: Result<Option<Outline>, StorageError>| match got {
                 Ok(Some(found)) if found.expiry_ms <= read.expired_until_ms(now_ms) => {
                     expired_ms.set(expired_ms.get().max(found.expiry_ms));
                     (ReadResult::Retry, true)
                 }
-                Ok(Some(Value { value, version, expiry_ms })) => {
+                Ok(Some(Outline { value, version, expiry_ms, .. })) => {
+                    let value = value.unwrap_or_default();
                     (ReadResult::Found(value::Value { value, version, ttl: ttl_left(expiry_ms, now_ms) }), true)
                 }
                 Ok(None) => (ReadResult::Absent, true),

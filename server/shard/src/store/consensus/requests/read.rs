@@ -43,7 +43,7 @@ impl ReadHandler<'_> {
         let mut may_wait = false;
         // Read the clock once for all parts.
         let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
-        while let Some(ReadRequest { header, level, min_index, is_cached_only, keys }) = rest.parts.next() {
+        while let Some(ReadRequest { header, level, min_index, flags, keys }) = rest.parts.next() {
             may_wait |= level.allows_stale();
             // Reads by ReadIndex are only queued here. Slicing them would add rounds of confirmation.
             if level != ReadLevel::ReadIndex {
@@ -51,7 +51,7 @@ impl ReadHandler<'_> {
                 self.net.spend(slice::REQUEST_COST + keys.len() * slice::lookup_cost(runs));
             }
             let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };
-            let read = PendingRead { is_cached_only, ..PendingRead::new(reply_to, &header, ReadTarget::Keys(keys)) };
+            let read = PendingRead { flags, ..PendingRead::new(reply_to, &header, ReadTarget::Keys(keys)) };
             self.confirm_read(now, read, &header, (level, min_index), store_us);
             if rest.parts.len() > 0 && self.net.must_wait(reply_to.conn) {
                 self.net.defer_read(rest);

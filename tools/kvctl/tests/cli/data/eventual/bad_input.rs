@@ -11,7 +11,9 @@ use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, KeyspaceId, StoreId};
 use ringkv_wire::limits::SIBLINGS_MAX;
-use ringkv_wire::msg::client::{ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest};
+use ringkv_wire::msg::client::{
+    ReadFlags, ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest,
+};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 
@@ -120,7 +122,8 @@ fn raw_frames(raw: &mut Raw, context: Context, damaged: Context) {
     assert_eq!(raw.send(Kind::Write, &body), Status::WrongMode);
     let keys = ReadKeys::new([(keyspace, &b"k"[..])].into_iter());
     let mut body = Vec::new();
-    ReadRequest { header, level: ReadLevel::Linearizable, min_index: 0, is_cached_only: false, keys }.encode(&mut body);
+    ReadRequest { header, level: ReadLevel::Linearizable, min_index: 0, flags: ReadFlags::default(), keys }
+        .encode(&mut body);
     assert_eq!(raw.send(Kind::Read, &body), Status::WrongMode);
 }
 

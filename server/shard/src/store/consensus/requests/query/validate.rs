@@ -66,7 +66,7 @@ impl QueryHandler<'_> {
         let bytes = bytes + size_of_val(&gets[..]);
         let task = async move {
             let gets = stream::iter(gets).map(async |(get, observation)| {
-                Ok(is_unchanged(observation, get.read().await?.map(|it| (it.version, it.expiry_ms)), now_ms))
+                Ok(is_unchanged(observation, get.read_up_to(0).await?.map(|it| (it.version, it.expiry_ms)), now_ms))
             });
             let is_unchanged = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_all(std::future::ready).await;
             TaskKind::Validation { reply_to, header, is_unchanged }
