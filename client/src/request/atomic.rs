@@ -7,7 +7,7 @@ use crate::ErrorKind;
 use crate::client::results;
 use crate::typed::IntoValue;
 use crate::{Client, Error, IntoBytes, Lock, Value};
-use ringkv_session::{Call, KeyspaceId, Transaction};
+use ringkv_session::{Admission, Call, KeyspaceId, Transaction};
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, StepResult, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
@@ -20,6 +20,7 @@ pub struct Atomic {
     target: Target,
     command: Command,
     others: Vec<Client>,
+    admission: Admission,
 }
 
 /// The keyspace of a command: an index into `Atomic::others`, or `None` for that of the request's client.
@@ -27,15 +28,16 @@ type Target = Option<usize>;
 
 impl Atomic {
     pub(crate) fn new(command: Command) -> Atomic {
-        Atomic { earlier: Vec::new(), target: None, command, others: Vec::new() }
+        Atomic { earlier: Vec::new(), target: None, command, others: Vec::new(), admission: Admission::Checked }
     }
 }
 
 impl Operation for Atomic {
     fn into_call(self, own: KeyspaceId) -> Call {
-        let Atomic { earlier, target, command, others } = self;
+        let Atomic { earlier, target, command, others, admission } = self;
+        let call = |command| Call { admission, ..Call::new(command) };
         if others.is_empty() {
-            return Call::new(ringkv_session::Command::Atomic { keyspace: own, command });
+            return call(ringkv_session::Command::Atomic { keyspace: own, command });
         }
         let mut commands: Vec<(KeyspaceId, Command)> = Vec::new();
         for (target, command) in earlier.into_iter().chain([(target, command)]) {
@@ -50,9 +52,9 @@ impl Operation for Atomic {
         }
         if commands.len() <= 1 {
             let (keyspace, command) = commands.pop().unwrap_or((own, Command::default()));
-            return Call::new(ringkv_session::Command::Atomic { keyspace, command });
+            return call(ringkv_session::Command::Atomic { keyspace, command });
         }
-        Call::new(ringkv_session::Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() })))
+        call(ringkv_session::Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() })))
     }
 
     fn others(&self) -> &[Client] {
@@ -170,6 +172,8 @@ impl<M: Mode, F> Request<'_, Commit, Atomic, M, F> {
     pub fn if_held(self, lock: &Lock<M>) -> Self {
         self.edit_for(&lock.client, |atomic, target| {
             let condition = lock.recipe.condition();
+            // Under overload, the acquires and releases would otherwise crowd out the work that they are for.
+            atomic.admission = Admission::Later;
             // The earlier conditions keep their positions, and a following `ttl` still finds its step.
             let conditions = std::mem::take(&mut atomic.command.conditions);
             atomic.earlier.push((atomic.target, Command { conditions, steps: Vec::new() }));
