@@ -45,8 +45,8 @@ pub struct TableIter<D: Disk, A: Readahead = !> {
     readahead: Option<(u64, usize, A)>,
     block: Option<Block>,
     block_number: usize,
-    /// Whether `block` lacks its value. See [`TableIter::release_large_value`].
-    is_released: bool,
+    /// The length of the value that `block` lacks, if it does. See [`TableIter::release_large_value`].
+    released_bytes: Option<usize>,
     /// Whether a value whose head is in the index starts out released.
     uses_heads: bool,
     /// Position of the current entry in `block`. `entry` and `key` hold the decoded entry and its encoded key.
@@ -94,7 +94,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             readahead: None,
             block: None,
             block_number: 0,
-            is_released: false,
+            released_bytes: None,
             uses_heads: false,
             position: 0,
             entry: DecodedEntry::default(),
@@ -105,7 +105,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     }
 
     /// Creates an iterator positioned at the first record of `range` in `direction`. It reads the first blocks
-    /// through `cache`. With a cache, any value may be [released](TableIter::is_released).
+    /// through `cache`. With a cache, any value may be [released](TableIter::released_bytes).
     ///
     /// The iterator stops only at a block boundary, so it can yield keys past the far end of `range`. The caller must
     /// check that bound.
@@ -196,14 +196,14 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             && let Some(value) = self.entry.value.as_mut().filter(|value| value.len() > LARGE_BLOCK_BYTES)
         {
             *block = block.truncated(value.start);
+            self.released_bytes = Some(value.len());
             *value = 0..0;
-            self.is_released = true;
         }
     }
 
-    /// Returns whether the current value is released.
-    pub(crate) fn is_released(&self) -> bool {
-        self.is_released
+    /// Returns the length of the current value, if that is released.
+    pub(crate) fn released_bytes(&self) -> Option<usize> {
+        self.released_bytes
     }
 
     /// Reads a released value.
@@ -260,7 +260,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         self.block = Some(Block::of_entry((head.key.0, &head.key.1), &record));
         self.block_number = number;
         self.next_block = self.block_after(number);
-        self.is_released = true;
+        self.released_bytes = Some(head.value_bytes as usize);
         Ok(self.enter_block())
     }
 
@@ -268,7 +268,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     async fn read_block(&mut self) -> Result<bool, StorageError> {
         // Free the old block first, because both may be large.
         self.block = None;
-        self.is_released = false;
+        self.released_bytes = None;
         if let Some((handle, block)) = self.next_block().await? {
             self.block_number = handle.number;
             self.block = Some(block);

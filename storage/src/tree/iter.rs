@@ -121,7 +121,7 @@ impl<D: Disk, M: LocalIter> Source<D, M> {
     }
 
     fn is_released(&mut self) -> bool {
-        self.table_iter().is_some_and(|iter| iter.is_released())
+        self.table_iter().is_some_and(|iter| iter.released_bytes().is_some())
     }
 
     async fn next(&mut self) -> Result<bool, StorageError> {
@@ -163,6 +163,10 @@ pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
     has_released: bool,
     /// A released value that expires at or before this log time is not needed, and stays empty.
     skips_values_until_ms: Option<u64>,
+    /// A released value above this size stays empty too, because it would end the page.
+    pub(super) value_bytes_max: usize,
+    /// The length of the current value if it is empty for that reason, or 0.
+    pub(super) omitted_bytes: usize,
 }
 
 impl<D: Disk> MergeIter<D> {
@@ -236,6 +240,8 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
             valid: false,
             has_released: false,
             skips_values_until_ms: None,
+            value_bytes_max: usize::MAX,
+            omitted_bytes: 0,
         }
     }
 
@@ -267,19 +273,24 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
                 self.has_released |= self.sources[number].is_released();
             }
         }
+        self.omitted_bytes = 0;
         if self.update_valid() && self.has_released {
-            if let Some(iter) = self.released_head() {
-                Box::pin(iter.restore_value()).await?;
+            let bytes_max = self.value_bytes_max;
+            match self.released_head() {
+                Some((_, bytes)) if bytes > bytes_max => self.omitted_bytes = bytes,
+                Some((iter, _)) => Box::pin(iter.restore_value()).await?,
+                None => {}
             }
             self.has_released = self.sources.iter_mut().any(Source::is_released);
         }
         Ok(self.valid)
     }
 
-    /// Returns the iterator at the head if its value is released, but needed.
-    fn released_head(&mut self) -> Option<&mut TableIter<D, M::Readahead>> {
-        let iter = self.sources[self.queue.first()?.source].table_iter().filter(|iter| iter.is_released())?;
-        self.skips_values_until_ms.is_none_or(|until_ms| iter.has_value(until_ms)).then_some(iter)
+    /// Returns the iterator at the head and the length of its value, if that is released but needed.
+    fn released_head(&mut self) -> Option<(&mut TableIter<D, M::Readahead>, usize)> {
+        let iter = self.sources[self.queue.first()?.source].table_iter()?;
+        let bytes = iter.released_bytes()?;
+        self.skips_values_until_ms.is_none_or(|until_ms| iter.has_value(until_ms)).then_some((iter, bytes))
     }
 
     /// Synchronous fast path of [`MergeIter::next`]. Returns `None`, without advancing, if the step may have to wait.

@@ -3,7 +3,7 @@
 use crate::harness::{Replica, log_time_ms, options};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
-use ringkv_storage::tree::PageLimits;
+use ringkv_storage::tree::{PageEnd, PageLimits};
 use ringkv_wire::ids::KeyspaceId;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -73,5 +73,27 @@ fn scan_reads_only_the_large_values_that_it_returns() {
             assert_eq!(rows, [(!keys_only).then_some(2); 5]);
             assert_eq!(bytes / VALUE_BYTES, if keys_only { 0 } else { 5 });
         }
+    }
+}
+
+#[test]
+fn page_does_not_read_the_large_value_at_which_it_ends() {
+    const VALUE_BYTES: usize = 200 << 10;
+    let mut replica = replica(64 << 20);
+    (0..5).for_each(|number| replica.write(1, &key(number), Some(&vec![7; VALUE_BYTES])));
+    replica.flush().unwrap();
+    let few_bytes = PageLimits { bytes: 1_000, ..ALL };
+    for (limits, rows) in [
+        (PageLimits { rows: 2, ..ALL }, 2),
+        (PageLimits { records: 3, ..ALL }, 3),
+        (PageLimits { bytes: 2 * VALUE_BYTES, ..ALL }, 1),
+        (few_bytes, 1),
+        (PageLimits { oversized_start: false, ..few_bytes }, 0),
+    ] {
+        let page = replica.tree.reader().page(KEYSPACE, &key(0), None, limits);
+        let read = page.read(|_, record| assert_eq!(record.value.unwrap().len(), VALUE_BYTES));
+        let end = PageEnd { next_key: key(rows), next_row_bytes: key(rows).len() + VALUE_BYTES };
+        let (_, bytes) = reads_of(&replica, || assert_eq!(block_on(read).unwrap(), Some(end)));
+        assert_eq!(bytes as usize / VALUE_BYTES, rows, "{limits:?}");
     }
 }

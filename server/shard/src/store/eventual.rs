@@ -114,8 +114,13 @@ impl TreeWriter for Leaderless {
 
 /// The result of a task that has read for an eventual replica.
 pub(super) enum EventualTaskResult {
-    /// The first keys of a job, as of the replica's log index.
-    Loaded(Job, u64, Vec<Local>),
+    /// The first keys of a job, as of the replica's log `index`, and the number of those that needed the disk.
+    Loaded {
+        job: Job,
+        index: u64,
+        locals: Vec<Local>,
+        misses: u64,
+    },
     Scanned(ReplicaKey, ScanPurpose, Option<Rows>),
 }
 
@@ -222,7 +227,9 @@ impl EventualHandler<'_> {
 
     pub(super) fn on_eventual_task_result(&mut self, now: Now, task: EventualTaskResult) {
         match task {
-            EventualTaskResult::Loaded(job, index, locals) => self.on_job_loaded(now, job, index, locals),
+            EventualTaskResult::Loaded { job, index, locals, misses } => {
+                self.on_job_loaded(now, job, index, locals, misses)
+            }
             EventualTaskResult::Scanned(key, purpose, rows) if self.has_replica(key) => {
                 let rows = rows.filter(|rows| self.has_room_for_removals(&purpose, rows));
                 self.step_machine(now, key.shard, |machine, cx| match machine {

@@ -151,7 +151,10 @@ impl<D: Disk> Page<D> {
         let mut end = self.excerpt_end;
         while match self.merge.try_next() {
             Some(is_valid) => is_valid,
-            None => self.merge.next().await?,
+            None => {
+                self.merge.value_bytes_max = self.selector.room_bytes();
+                self.merge.next().await?
+            }
         } {
             let read_bytes = match self.selector.examine(&self.merge, self.first_key.as_deref(), &mut on_row) {
                 ControlFlow::Continue(read_bytes) => read_bytes,
@@ -184,6 +187,21 @@ impl RowSelector {
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.rows >= self.limits.rows
+            || self.examined >= self.limits.records
+            || self.examined_bytes >= EXAMINED_BYTES_MAX
+    }
+
+    /// Returns a size that the value of the next row cannot exceed.
+    fn room_bytes(&self) -> usize {
+        match self.is_full() {
+            true => 0,
+            false if self.limits.oversized_start && self.examined == 0 => usize::MAX,
+            false => self.limits.bytes.saturating_sub(self.row_bytes),
+        }
+    }
+
     /// Passes the current entry of `merge` to `on_row` if it is a row. Returns the entry's size in bytes, or the end of
     /// the page if the limits exclude the entry. For `first_key`, see [`PageLimits::first_key`].
     #[inline]
@@ -197,10 +215,9 @@ impl RowSelector {
         let limits = self.limits;
         let is_owned = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(key));
         let value = record.as_of(self.log_time_ms).value.filter(|_| is_owned);
-        let bytes = limits.row_bytes(key.1, value);
+        let bytes = limits.row_bytes(key.1, value) + value.map_or(0, |_| merge.omitted_bytes);
         let fits = self.row_bytes + bytes <= limits.bytes || (limits.oversized_start && Some(key.1) == first_key);
-        let is_spent = self.examined >= limits.records || self.examined_bytes >= EXAMINED_BYTES_MAX;
-        if !fits || is_spent || self.rows >= limits.rows {
+        if !fits || self.is_full() {
             return ControlFlow::Break(PageEnd { next_key: key.1.to_vec(), next_row_bytes: bytes });
         }
         merge.meter_skips(&mut self.meter, value.is_some(), self.counters.flushed_time_ms);

@@ -289,8 +289,8 @@ impl EventualHandler<'_> {
                 self.eventual.queues.loads[job.lane() as usize] += 1;
                 let is_for_client = matches!(job.input, Input::Client(_));
                 let task = async move {
-                    let locals = objects.load(&tree, &job.input).await;
-                    TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals)))
+                    let (locals, misses) = objects.load(&tree, &job.input).await;
+                    TaskResult::Eventual(Box::new(EventualTaskResult::Loaded { job, index, locals, misses }))
                 };
                 return if is_for_client { self.env.spawn_read(task) } else { self.env.spawn(task) };
             }
@@ -335,7 +335,8 @@ impl EventualHandler<'_> {
     }
 
     /// Continues a job whose keys reflect its replica's log at least up to `index`.
-    pub(super) fn on_job_loaded(&mut self, now: Now, job: Job, index: u64, mut locals: Vec<Local>) {
+    pub(super) fn on_job_loaded(&mut self, now: Now, job: Job, index: u64, mut locals: Vec<Local>, misses: u64) {
+        self.counters.reads_from_disk += if job.lane() == Lane::Read { misses } else { 0 };
         self.eventual.queues.loads[job.lane() as usize] -= 1;
         self.eventual.queues.due_ns = 0;
         // A key that has changed since then is found in a memtable, unless a flush has moved it to a table.

@@ -45,9 +45,11 @@ impl Objects {
         self.misses.is_empty()
     }
 
-    /// Reads what is missing, and goes on with the next keys.
-    pub async fn load(mut self, tree: &Tree<StoreDisk>, input: &Input<Token>) -> Vec<Local> {
+    /// Reads what is missing, and goes on with the next keys. Also returns the number of keys that needed the disk.
+    pub async fn load(mut self, tree: &Tree<StoreDisk>, input: &Input<Token>) -> (Vec<Local>, u64) {
+        let mut misses = 0;
         while !self.is_complete() {
+            misses += self.misses.len() as u64;
             for (at, result) in join_all(self.misses.drain(..).map(async |(at, get)| (at, get.read().await))).await {
                 self.locals[at] = match result {
                     Ok(Some(found)) => Local::Found(found.value, found.version),
@@ -58,7 +60,7 @@ impl Objects {
             }
             self.look_up(tree, input);
         }
-        self.locals
+        (self.locals, misses)
     }
 
     /// Adds the next keys, up to the end of the first batch that needs the disk.

@@ -114,7 +114,7 @@ impl InPlaceReader {
         first_key: Option<&[u8]>,
         mut on_row: impl FnMut(&[u8], Record<'_>),
     ) -> Result<Option<PageEnd>, NeedsTask> {
-        while advance(merge)? {
+        while advance(merge, selector)? {
             // Charge first, so that a large value is not copied.
             let bytes = merge.current().map_or(0, |it| it.key.1.len() + it.record.value.map_or(0, <[u8]>::len));
             // If entries like the first would exceed the budget, leave it to the pages that can finish.
@@ -132,10 +132,11 @@ impl InPlaceReader {
 
 /// Moves to the next key. Returns false at the end. No step waits, because [`CachedBlocks`] fails it before any I/O.
 #[inline]
-fn advance<D: Disk>(merge: &mut MergeIter<D, MemtableCursor<'_>>) -> Result<bool, NeedsTask> {
+fn advance<D: Disk>(merge: &mut MergeIter<D, MemtableCursor<'_>>, selector: &RowSelector) -> Result<bool, NeedsTask> {
     if let Some(is_valid) = merge.try_next() {
         return Ok(is_valid);
     }
+    merge.value_bytes_max = selector.room_bytes();
     match pin!(merge.next()).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(Ok(is_valid)) => Ok(is_valid),
         Poll::Ready(Err(_)) | Poll::Pending => Err(NeedsTask),

@@ -3,6 +3,7 @@
 use crate::harness::Setup;
 use crate::harness::eventual::blind_put;
 use futures_util::future::join_all;
+use ringkv_shard::config::StoreLimits;
 
 const IN_PLACE: &str = "eventual_reads_in_place";
 
@@ -54,5 +55,22 @@ fn gets_beyond_a_full_reply_are_served_by_later_requests() {
         assert!(read.unwrap().object.values() == [value.as_str()]);
     }
     harness.wait_until("each key is counted once", || harness.counter(IN_PLACE) == 40);
+    harness.verify();
+}
+
+#[test]
+fn get_that_needs_the_disk_is_counted_and_reads_it_once() {
+    let limits = StoreLimits { memtable_bytes: 64 << 10, cache_bytes: 64 << 10, ..Setup::eventual().limits };
+    let harness = Setup { limits, ..Setup::eventual() }.start();
+    let [owner, ..] = harness.owners::<3>();
+    let keys = Vec::from_iter(harness.keys("k", 200).iter().map(|key| key.via(owner).w(3).r(1)));
+    let noise = |n: u64| String::from_iter((0..200).map(|at| format!("{:x}", (n * 200 + at).wrapping_pow(11))));
+    (0..).zip(&keys).for_each(|(n, key)| assert_eq!(harness.add_sibling(key, &noise(n)), 3));
+    harness.sleep(60_000);
+    let reads = || harness.cluster.nodes[harness.machine(owner)].latency.reads();
+    let before = reads();
+    (0..).zip(&keys).step_by(10).for_each(|(n, key)| assert_eq!(harness.values(key), [noise(n)]));
+    let misses = harness.counter("reads_from_disk");
+    assert!(misses >= 10 && reads() - before <= misses + 2, "{misses} misses, {} reads", reads() - before);
     harness.verify();
 }
