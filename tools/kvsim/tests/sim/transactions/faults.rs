@@ -294,7 +294,8 @@ fn replay_after_a_repair_prepares_and_resolves_a_part_again() {
         script.reach("another replica leads", || script.leader(OTHER) != shared);
         script.heal();
     }
-    script.fill(30_000);
+    // The index would answer a condition on a larger value, without the corrupt block.
+    (0..2).for_each(|_| script.fill(15_000));
     script.sleep(1_000);
     let follower = (0..3).find(|&n| n != script.leader(HOME) && n != script.leader(OTHER)).expect("3 nodes run");
     let map = script.cluster.map();
