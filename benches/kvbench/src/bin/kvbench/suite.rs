@@ -115,7 +115,8 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
 
     let rows = plan::rows(&groups, args.quick).into_iter();
     let rows = rows.filter(|row| external.is_none() || row.case.fits_any_cluster()).collect();
-    let machine = Machine::prepare(args, plan::largest_dataset_bytes(&groups, args.quick), external)?;
+    let machine =
+        Machine::prepare(args, plan::largest_dataset_bytes(&groups, &or_all(&args.data), args.quick), external)?;
     let runs = args.runs.unwrap_or(if args.quick { 1 } else { 3 });
     let mut results = Results::new(&machine, rows, seconds, runs, args.quick);
     let is_alone = args.url.is_some() && args.systems.is_empty();

@@ -357,7 +357,8 @@ impl Reports {
     /// Returns the waiting stores to which the cluster's redundancy can now be confirmed.
     ///
     /// Each replica that could be rebuilt elsewhere must have served since the store began to wait. A machine that was
-    /// destroyed just before its successor started would otherwise still count.
+    /// destroyed just before its successor started would otherwise still count. After a change of an eventual shard's
+    /// owners, they must also have pulled from each other, or the loss of one more would leave no read quorum.
     pub fn confirm_redundancy(&mut self, map: &ClusterMap, health: &Health) -> Vec<StoreId> {
         let is_waiting = |record: &StoreRecord| record.report.awaits_redundancy;
         if !health.is_complete || !self.stores.values().any(is_waiting) {
@@ -379,6 +380,10 @@ impl Reports {
                 let is_whole = shard.id == ShardId::META || live().count() >= wanted.into();
                 let times = shard.previous().map(|replica| served_ns(replica).filter(|_| is_whole).unwrap_or(0));
                 confirmed_ns = times.fold(confirmed_ns, u64::min);
+            }
+            let mut unspread = map.past_owners(shard.id).iter().flat_map(|past| &past.members);
+            if unspread.any(|&member| !shard.has_removed(member)) && live().count() == shard.replicas.len() {
+                return Vec::new();
             }
         }
         let confirmed = self.stores.iter_mut().filter_map(|(&store, record)| {

@@ -150,3 +150,20 @@ fn replica_count_goes_from_one_to_three_and_back_under_writes() {
     assert_filled::<1>(&harness);
     harness.verify();
 }
+
+#[test]
+fn replacing_each_machine_once_the_previous_is_ready_leaves_a_read_quorum() {
+    let harness = Setup { replace_after_ms: 20_000, ..Setup::eventual() }.start();
+    let key = harness.key("alice");
+    harness.add_sibling(&key, "milk");
+    for n in 0..3 {
+        harness.cluster.wipe(n);
+        harness.cluster.start(n);
+        harness.wait_until("the node is ready", || harness.cluster.is_ready(n));
+        let shard = harness.shard();
+        let past = harness.cluster.map().past_owners(shard.id).to_vec();
+        assert!(past.iter().flat_map(|past| &past.members).all(|&member| shard.has_removed(member)), "{past:?}");
+    }
+    assert_eq!(harness.values(&key), ["milk"]);
+    harness.cluster.clear();
+}

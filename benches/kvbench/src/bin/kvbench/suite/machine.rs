@@ -108,12 +108,15 @@ fn check_space(free_bytes: u64, dataset_bytes: u64) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::suite::experiments::memory::Data;
     use crate::suite::plan::{Group, largest_dataset_bytes};
 
     #[test]
     fn disk_space_must_suffice_for_the_largest_dataset() {
-        let refusal = check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], false)).unwrap_err();
+        let refusal = check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], &[], false)).unwrap_err();
         assert!(refusal.to_string().contains("needs 21.4 GiB"), "{refusal}");
-        assert!(check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], true)).is_ok());
+        assert!(check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], &[], true)).is_ok());
+        let fits = |data| check_space(30 << 30, largest_dataset_bytes(&[Group::Memory], &[data], false)).is_ok();
+        assert!(fits(Data::Medium) && !fits(Data::Deep));
     }
 }

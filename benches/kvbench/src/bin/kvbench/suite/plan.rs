@@ -364,11 +364,15 @@ pub fn rows(groups: &[Group], quick: bool) -> Vec<Row> {
     groups.iter().flat_map(of).collect()
 }
 
-/// Returns the size of the largest dataset of `groups`, in bytes.
-pub fn largest_dataset_bytes(groups: &[Group], quick: bool) -> u64 {
-    let of_experiments = groups.iter().filter_map(|group| group.experiment_dataset(quick));
+/// Returns the size of the largest dataset of `groups`, in bytes. The `data` of the group `memory` counts a third,
+/// because it has one replica instead of three.
+pub fn largest_dataset_bytes(groups: &[Group], data: &[Data], quick: bool) -> u64 {
+    let replicated = groups.iter().filter(|&&group| group != Group::Memory);
+    let of_experiments = replicated.filter_map(|group| group.experiment_dataset(quick));
+    let unreplicated = data.iter().filter(|_| groups.contains(&Group::Memory));
+    let of_memory = unreplicated.map(|data| data.dataset().scaled(quick).bytes() / 3);
     let of_rows = rows(groups, quick).into_iter().map(|row| row.case.dataset);
-    of_rows.chain(of_experiments).map(|dataset| dataset.bytes()).max().unwrap_or_default()
+    of_rows.chain(of_experiments).map(|dataset| dataset.bytes()).chain(of_memory).max().unwrap_or_default()
 }
 
 /// The cases that run after one load of a dataset, and the systems that can run any of them.
