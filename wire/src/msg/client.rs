@@ -94,7 +94,7 @@ pub struct ReadRequest {
     pub level: ReadLevel,
     /// The highest index of the shard that the client has seen. Only a bounded read carries it; otherwise it is 0.
     pub min_index: u64,
-    /// What the store may leave out.
+    /// The results and values that the store may leave out.
     pub flags: ReadFlags,
     /// 1 to 1,024 keys.
     pub keys: ReadKeys,

@@ -45,7 +45,7 @@ impl Objects {
         self.misses.is_empty()
     }
 
-    /// Reads what is missing, and goes on with the next keys. Also returns the number of keys that needed the disk.
+    /// Reads the missing objects and those of the next keys. Also returns the number of keys that needed the disk.
     pub async fn load(mut self, tree: &Tree<StoreDisk>, input: &Input<Token>) -> (Vec<Local>, u64) {
         let mut misses = 0;
         while !self.is_complete() {
