@@ -81,6 +81,9 @@ impl<T: Target> Caller<T> {
         let completed = Instant::now();
         self.count_failed(&reply);
         self.state.counters.borrow_mut().conflicts += u64::from(matches!(reply, Ok(None)));
+        // A lock that was held by another, or has expired before the write, is no error. It adds no goodput either.
+        let has_written = matches!(&reply, Ok(Some(held)) if matches!(held.write, Ok(Ok(_))));
+        self.has_failed.update(|has_failed| has_failed || !has_written);
         // An attempt that did not get the lock promises nothing, so the history leaves it out.
         let Ok(Some(held)) = reply else { return completed };
         self.count_failed(&held.write);
