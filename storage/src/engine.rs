@@ -64,8 +64,8 @@ pub struct EngineOptions {
     pub runs_max: usize,
     /// Lower limit of the target size of compaction output tables, in bytes.
     pub table_bytes: u64,
-    /// Compression of the levels between level 0 and the last level. Level 0 is not compressed, because compaction soon
-    /// reads it again. The tables of large change logs get `bottommost_compression` in every level.
+    /// Compression of the levels above the last one. If both are the same, a flush of new keys can move to the last
+    /// level without a rewrite. The tables of large change logs get `bottommost_compression` in every level.
     pub compression: Compression,
     /// Compression of the last level, which holds most of the data and is rewritten least often.
     pub bottommost_compression: Compression,
@@ -82,11 +82,7 @@ pub struct EngineOptions {
 impl EngineOptions {
     /// Returns the compression used for tables of `level`.
     pub fn compression_of(&self, level: u8) -> Compression {
-        match level {
-            0 => Compression::None,
-            LAST_LEVEL => self.bottommost_compression,
-            _ => self.compression,
-        }
+        if level == LAST_LEVEL { self.bottommost_compression } else { self.compression }
     }
 }
 

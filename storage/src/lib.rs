@@ -1,4 +1,4 @@
-//! The storage engine of ringkv: a log-structured merge (LSM) tree with leveled compaction.
+//! The storage engine of ringkv: a log-structured merge (LSM) tree with lazy leveling.
 //!
 //! A ringkv server builds each store from a [`wal`] and an [`engine`] on any [`disk::Disk`]. Apart from the real
 //! disk implementations, this crate never spawns a thread, sleeps or reads a clock. The caller drives its futures, so

@@ -4,7 +4,7 @@
 //! inputs:
 //!
 //! - **Compaction pressure** ([`LevelSizes::pressure`]): 0 without compaction debt, 1 at a space amplification of 2.
-//! - **Level-0 runs**: the most that one due compaction would merge. Pressure is relative to the size of the store, so
+//! - **Level-0 runs**: the most that wait for a due compaction. Pressure is relative to the size of the store, so
 //!   it alone would let the runs of a large store grow without a bound.
 //! - **Memtable fill**: memtable usage beyond the budget, as a fraction of the budget. It is negative below the budget.
 //! - **WAL lateness**: 0 while flushes free WAL space on schedule, 1 when the WAL is waiting for them.

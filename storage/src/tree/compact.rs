@@ -5,7 +5,7 @@ mod oversized;
 
 use crate::compaction::picker::change_logs::{LargeLogs, log_of};
 use crate::compaction::picker::dead_data::inherited_skip_cost;
-use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
+use crate::compaction::picker::{Compaction, CompactionOptions};
 use crate::disk::{ALIGN, Disk};
 use crate::engine::{EngineOptions, EngineState};
 use crate::error::StorageError;
@@ -30,17 +30,18 @@ use std::sync::atomic::Ordering;
 const FULL_COMPACTION_RATIO: f64 = 1.0 / 16.0;
 
 impl<D: Disk> Version<D> {
-    /// Returns whether `compaction` writes no table. A trivial move becomes a rewrite if the table is degraded or the
-    /// output level uses another compression.
+    /// Returns whether `compaction` writes no table. The trivial move of a single table becomes a rewrite if the table
+    /// is degraded or the output level uses another compression.
     fn only_moves(&self, compaction: &Compaction, options: &EngineOptions) -> bool {
         let can_move = |live: &LiveTable<D>| {
-            // Change records always move: one rewrite of several tables could span the tables between them.
+            // Change records have the compression of the last level from the start.
             let is_log = log_of(live.entry.bounds.smallest(), live.entry.bounds.largest()).is_some();
             let keeps_codec = options.compression_of(live.entry.level) == options.compression_of(compaction.level);
             is_log || (keeps_codec && !live.is_degraded())
         };
         let mut inputs = self.live_tables().filter(|live| compaction.inputs.contains(&live.entry.file.number));
-        compaction.trivial_move && inputs.all(can_move)
+        // One rewrite of several tables could span the tables between them.
+        compaction.trivial_move && (compaction.inputs.len() > 1 || inputs.all(can_move))
     }
 
     /// Returns the disk space that the output of `compaction` may take. Dead data counts too, because its size is only
@@ -69,16 +70,16 @@ impl<D: Disk, W> CompactionWriter<D> for W where
 /// The class of a compaction. An owner of several trees can run one compaction of each kind at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionKind {
-    /// The compaction has input in level 0, which grows with every flush.
+    /// The compaction has input in level 0, which grows with every flush, or it only moves tables.
     Level0,
-    /// All input is in deeper levels.
+    /// The compaction rewrites tables of deeper levels.
     Deep,
 }
 
 impl CompactionKind {
     pub(super) fn of<D: Disk>(compaction: &Compaction, version: &Version<D>) -> CompactionKind {
         let mut level0 = version.live_tables().take_while(|live| live.entry.level == 0);
-        match level0.any(|live| compaction.inputs.contains(&live.entry.file.number)) {
+        match compaction.trivial_move || level0.any(|live| compaction.inputs.contains(&live.entry.file.number)) {
             true => CompactionKind::Level0,
             false => CompactionKind::Deep,
         }
@@ -97,9 +98,8 @@ pub struct FullCompaction {
 impl FullCompaction {
     /// Starts a full compaction of the current tables of `tree`.
     pub fn new<D: Disk>(tree: &Tree<D>) -> FullCompaction {
-        let version = tree.levels().version();
-        let may_need_step = |table: &&TableMeta<'_>| table.level < LAST_LEVEL || table.expiring.is_some();
-        let steps_left = version.table_metas().iter().filter(may_need_step).count();
+        // Each table may need a step, and level 0 may pass through all levels.
+        let steps_left = tree.levels().table_count() + usize::from(LAST_LEVEL);
         FullCompaction { start_index: tree.levels().flushed_index(), steps_left }
     }
 
@@ -214,7 +214,6 @@ impl<D: Disk> Compactor<'_, D> {
             inputs: BTreeSet::from([entry.file.number]),
             level: entry.level,
             run: entry.run,
-            bottommost: false,
             trivial_move: false,
             table_bytes: u64::MAX,
             input_bytes: entry.file.bytes,
@@ -237,14 +236,11 @@ impl<D: Disk> Compactor<'_, D> {
         let opened = if before.only_moves(&compaction, &self.engine.options) {
             None
         } else {
-            // Under an exemption, level-0 output is split like a flush. One table would join all overlap groups.
-            let is_split = compaction.level == 0 && self.levels.has_exempt_tables();
-            let (boundaries, min_table_bytes) =
-                if is_split { self.levels.level0_split(self.engine) } else { (Vec::new(), 0) };
+            let (boundaries, min_table_bytes) = self.levels.cuts(self.engine, compaction.level);
             let picker_options = self.levels.compaction_options(self.engine);
             let is_older = |entry: &TableEntry| {
                 let is_below = (entry.level, Reverse(entry.run)) >= (compaction.level, Reverse(compaction.run));
-                !compaction.bottommost && is_below && !compaction.inputs.contains(&entry.file.number)
+                compaction.level < LAST_LEVEL && is_below && !compaction.inputs.contains(&entry.file.number)
             };
             let output = OutputOptions {
                 shard: self.levels.shard(),
@@ -286,11 +282,11 @@ impl<D: Disk> Compactor<'_, D> {
     }
 }
 
-/// Gives the output of a compaction within one level the skip cost that the compaction could not remove.
+/// Gives the output of a merge of upper runs the skip cost that the merge could not remove.
 fn pass_on_skip_cost<D: Disk>(before: &Version<D>, compaction: &Compaction, output: &[LiveTable<D>]) {
     let mut inputs = before.table_metas();
     inputs.retain(|input| compaction.inputs.contains(&input.number));
-    if inputs.iter().all(|input| input.level == compaction.level)
+    if inputs.iter().any(|input| input.level == compaction.level)
         && let Some(Ok(table)) = output.first().map(|live| &live.table)
     {
         table.dead_data().inherited_skip_cost.store(inherited_skip_cost(&inputs), Ordering::Relaxed);

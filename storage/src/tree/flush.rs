@@ -127,7 +127,7 @@ impl<D: Disk> Installer<'_, D> {
         let version = self.levels.version();
         let unflushed = memtables.iter().flat_map(|memtable| memtable.keyspace_sizes(log_time_ms));
         let logs = LargeLogs::find(&version.table_metas(), unflushed, &self.engine.compaction_options());
-        let (boundaries, min_table_bytes) = self.levels.level0_split(self.engine);
+        let (boundaries, min_table_bytes) = self.levels.cuts(self.engine, 0);
         OutputOptions {
             shard: self.levels.shard(),
             is_flush: true,

@@ -126,10 +126,13 @@ fn write_amplification(workload: Workload) -> f64 {
 }
 
 #[test]
-fn watch_raises_the_written_bytes_by_at_most_half() {
+fn watch_adds_few_writes_per_byte() {
     let watched = Workload { retention: Some(16_000), ..UNWATCHED };
     let workloads = [watched, Workload { keyspaces: 3, has_timers: true, ..watched }];
-    let limit = 1.5 * write_amplification(UNWATCHED);
+    let unwatched = write_amplification(UNWATCHED);
+    assert!(unwatched < 4.5);
+    // Each record is written once, and the flushes of the keys have half the size.
+    let limit = unwatched + 2.5;
     let amplifications = workloads.map(write_amplification);
     assert!(amplifications.iter().all(|it| *it <= limit), "{amplifications:.2?}, but the limit is {limit:.2}");
 }

@@ -1,8 +1,9 @@
 //! The disk reads of gets and scans, in trees that are far larger than their memory.
 
-use crate::harness::{Replica, log_time_ms, options};
+use crate::harness::{Replica, log_time_ms};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
+use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::tree::{PageEnd, PageLimits};
 use ringkv_wire::ids::KeyspaceId;
 
@@ -16,7 +17,7 @@ fn key(number: usize) -> Vec<u8> {
 
 fn replica(cache_bytes: usize) -> Replica {
     let defaults = EngineOptions { caches_blocks: false, cache_bytes, ..EngineOptions::default() };
-    let uncompressed = options(0).compression_of(0);
+    let uncompressed = Compression::None;
     let options = EngineOptions { compression: uncompressed, bottommost_compression: uncompressed, ..defaults };
     Replica::with_options(FaultDisk::new(1), options)
 }

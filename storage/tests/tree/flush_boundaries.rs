@@ -4,7 +4,6 @@ use crate::harness::SYSTEM_KEYSPACE;
 use crate::levels::{KEYS, base, key, tree_record};
 use ringkv_storage::manifest::TableEntry;
 
-/// Covers the first flush after the tree has grown enough to use an intermediate level, which is still empty.
 #[test]
 fn flush_output_is_split_at_lower_level_table_boundaries() {
     let mut replica = base().fork(1);

@@ -5,7 +5,7 @@
 //! The writers must produce these files byte for byte, and the readers must accept them. Never change a fixture. A test
 //! records a folder that does not exist and then fails, which is how a later release adds its own.
 
-use crate::harness::{Replica, options};
+use crate::harness::{Replica, options, uncompressed_flushes};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
@@ -126,7 +126,7 @@ fn zstd_tables_of_release_0_3_are_read() {
 
 #[test]
 fn grouped_index_is_written_and_read_as_in_release_0_5() {
-    let mut replica = Replica::new(FaultDisk::new(1));
+    let mut replica = Replica::with_options(FaultDisk::new(1), uncompressed_flushes(0));
     for key in 0..40u8 {
         let value = vec![key; if key == 35 { 20_000 } else { 300 }];
         let expiry_ms = if key % 5 == 0 { 1_700_000_000_000 } else { NEVER_MS };

@@ -26,6 +26,11 @@ pub struct Write {
     pub expiry_ms: u64,
 }
 
+/// Returns [`options`] under which a flushed table is as large as its values.
+pub fn uncompressed_flushes(seed: u64) -> EngineOptions {
+    EngineOptions { compression: Compression::None, ..options(seed) }
+}
+
 /// Returns options with small blocks, so that even small tables have several.
 pub fn options(seed: u64) -> EngineOptions {
     EngineOptions {

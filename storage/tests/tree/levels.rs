@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 /// Number of keys in [`base`].
 pub const KEYS: u8 = 128;
 
-/// Returns options under which every flush triggers a compaction and tables have the minimum size. About 250 KB of data
-/// then suffices for an intermediate level.
+/// Returns options under which every flush triggers a compaction and tables have the minimum size. Each flush then goes
+/// to the stacks.
 pub fn options(seed: u64) -> EngineOptions {
     let compression = Compression::None;
     let bottommost_compression = Compression::None;
@@ -40,20 +40,27 @@ pub fn base() -> Replica {
     replica
 }
 
-/// Flushed tables are uncompressed, so a trivial move to the last level would leave them uncompressed for good.
 #[test]
-fn sequentially_written_keys_are_compressed_too() {
-    let mut replica = Replica::with_options(FaultDisk::new(1), harness::options(0));
+fn new_keys_move_to_the_last_level_unless_it_has_another_compression() {
+    assert_eq!(flush_new_keys(Compression::Lz4), 0);
+    assert!(flush_new_keys(Compression::None) > 0, "the rewrite needs disk space");
+}
+
+/// Flushes with `compression` above a last level with LZ4. Returns the space that the compaction needs.
+fn flush_new_keys(compression: Compression) -> u64 {
+    let options = EngineOptions { compression, bottommost_compression: Compression::Lz4, ..harness::options(0) };
+    let mut replica = Replica::with_options(FaultDisk::new(1), options);
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
     replica.flush().unwrap();
-    assert!(replica.tree.compactor().full_step_bytes() > 0, "the rewrite needs disk space");
+    let step_bytes = replica.tree.compactor().full_step_bytes();
     replica.flush_and_compact_fully();
     assert!(levels(&replica.disk).values().all(|level| *level == 6));
     let bytes: usize =
         table_files(&replica.disk).iter().filter_map(|path| replica.disk.peek(path)).map(|file| file.len()).sum();
     assert!(bytes < usize::from(KEYS) * 2000 / 4, "{bytes} bytes");
+    step_bytes
 }
 
 #[test]
@@ -69,8 +76,9 @@ fn due_compaction_tells_level_0_from_deeper_levels() {
         while let Some(kind) = replica.tree.compactor().due_compaction() {
             let level0 = || levels(&replica.disk).into_iter().filter(|table| table.1 == 0).collect::<Vec<_>>();
             let before = level0();
+            let files = table_files(&replica.disk);
             block_on(replica.tree.compact()).expect("compaction failed");
-            assert_eq!(kind == Level0, level0() != before);
+            assert_eq!(kind == Level0, level0() != before || table_files(&replica.disk) == files);
             kinds.push(kind);
         }
     }

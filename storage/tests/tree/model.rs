@@ -93,7 +93,7 @@ struct Coverage {
     iters_across_compaction: Cell<u64>,
     /// Snapshots that were installed after a compaction ran while they were pinned.
     snapshots: Cell<u64>,
-    /// Reopens of a tree that uses an intermediate level.
+    /// Reopens of a tree that has a stack.
     middle_level: Cell<u64>,
     /// Steps after which the budget was too small for all indexes and filters.
     unpinned: Cell<u64>,
@@ -303,7 +303,7 @@ fn tree_matches_the_model() {
     );
 }
 
-/// Starts from a tree that has just grown large enough for an intermediate level.
+/// Starts from a tree of many ranges, whose flushes go to the stacks.
 #[test]
 #[ignore = "run by .ci/slow"]
 fn multi_level_tree_matches_the_model() {

@@ -18,6 +18,7 @@ const K: KeyspaceId = KeyspaceId(1);
 
 async fn write_and_reopen<D: Disk>(disk: D) {
     let big = vec![5; 300_000];
+    let mut tables = 0;
     for boot in 1..=3u64 {
         let engine = Engine::open(disk.clone(), DIR, options(boot)).await.expect("open failed");
         let tree = engine.tree(SHARD);
@@ -33,7 +34,8 @@ async fn write_and_reopen<D: Disk>(disk: D) {
         if boot == 2 {
             tree.compact_fully().await.expect("compaction failed");
         }
-        assert_eq!(tree.levels().table_count() as u64, [1, 1, 2][boot as usize - 1]);
+        assert_eq!(tree.levels().run_count(), [1, 1, 2][boot as usize - 1]);
+        tables = tree.levels().table_count();
         let mut iter = tree.iter();
         let mut keys = 0;
         while iter.next().await.expect("read failed").is_some() {
@@ -43,7 +45,7 @@ async fn write_and_reopen<D: Disk>(disk: D) {
         let got = tree.get(KeyspaceId(2), b"big").await.expect("read failed").expect("must exist");
         assert_eq!(got.value, big);
     }
-    assert_eq!(disk.list(&format!("{DIR}/tables")).await.expect("list failed").len(), 2);
+    assert_eq!(disk.list(&format!("{DIR}/tables")).await.expect("list failed").len(), tables);
     let names = disk.list(DIR).await.expect("list failed");
     assert_eq!(names, ["CURRENT", "MANIFEST-0000000000000003", "tables"]);
 }

@@ -1,12 +1,12 @@
 //! Tests of snapshot transfer, which copies a tree's tables from one engine to another.
 
-use crate::harness::{Replica, flush_point, options, scan_all, table_files};
+use crate::harness::{Replica, flush_point, options, scan_all, table_files, uncompressed_flushes};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{SnapshotReceiver, TableSet, Tree};
 
 fn leader() -> Replica {
-    let mut leader = Replica::new(FaultDisk::new(1));
+    let mut leader = Replica::with_options(FaultDisk::new(1), uncompressed_flushes(0));
     for round in 0..3u8 {
         for key in 0..60u8 {
             leader.write(1, &[key % 40, round], (key % 7 != 0).then_some(&[key; 90]));

@@ -9,7 +9,7 @@ use ringkv_testbed::wait_for;
 #[test]
 fn table_file_is_kept_until_its_last_reader_is_dropped() {
     let dir = tempfile::tempdir().expect("temp dir");
-    // Without compression, the first table moves to the last level without being rewritten.
+    // The first table moves to the last level without being rewritten.
     let db = Db::builder().compression(Compression::None).open(dir.path()).expect("opened");
     let tree = db.tree("t").expect("open tree");
     for value in [b"older", b"newer"] {

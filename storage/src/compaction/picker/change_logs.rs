@@ -4,13 +4,12 @@
 //! nothing, so they bypass the levels, as in RocksDB's FIFO compaction. The records of a large log get tables of their
 //! own, which move to the last level without a rewrite and stay there until they have expired.
 //!
-//! The policy needs no mark in any file. A table that overlaps another one is left to leveled compaction, whose output
+//! The policy needs no mark in any file. A table that overlaps another one is left to the usual policy, whose output
 //! separates the records from the other keys.
 
-use super::{
-    Compaction, CompactionOptions, MIN_TABLE_DIVISOR, TARGET_TABLE_BYTES_MAX, TableMeta, dead_data, join_tables,
-    last_level_tables_max, overlapping, pick_rewrite, total_bytes,
-};
+use super::joins::{join_tables, last_level_tables_max};
+use super::ranges::TARGET_TABLE_BYTES_MAX;
+use super::{Candidate, Compaction, CompactionOptions, TableMeta, dead_data, overlapping, pick_rewrite, total_bytes};
 use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
 use ringkv_wire::ids::KeyspaceId;
@@ -18,6 +17,8 @@ use std::collections::BTreeMap;
 
 /// The keys of a log's keyspace from this one on are timers, which are overwritten and deleted like user keys.
 const FIRST_TIMER_KEY: &[u8] = &[0xfe];
+/// A log is large from this fraction of [`CompactionOptions::table_bytes`].
+const LARGE_LOG_DIVISOR: u64 = 32;
 /// The fewest tables of a log that are joined. Smaller joins would rewrite a growing log several times.
 const JOINED_TABLES_MIN: usize = 8;
 /// A log may have one more table for this many bytes, so that the limit is attainable at any size.
@@ -50,7 +51,7 @@ impl LargeLogs {
         let unflushed = unflushed.into_iter().filter(|(keyspace, _)| *keyspace >= KeyspaceId::CHANGE_LOGS);
         let mut sizes = BTreeMap::<KeyspaceId, u64>::new();
         flushed.chain(unflushed).for_each(|(log, bytes)| *sizes.entry(log).or_default() += bytes);
-        sizes.retain(|_, bytes| *bytes >= options.table_bytes / MIN_TABLE_DIVISOR);
+        sizes.retain(|_, bytes| *bytes >= options.table_bytes / LARGE_LOG_DIVISOR);
         LargeLogs(sizes.into_keys().collect())
     }
 
@@ -74,18 +75,13 @@ impl LargeLogs {
     pub(super) fn owner(&self, table: &TableMeta<'_>) -> Option<KeyspaceId> {
         log_of(table.smallest, table.largest).filter(|_| self.has_record(table.smallest))
     }
-
-    /// Whether the tree has no large log.
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }
 
 /// The tables of a tree, divided by the policy that applies to them. No table of one part overlaps one of the other.
 pub(super) struct Partition<'v> {
     pub logs: LargeLogs,
-    /// The tables of leveled compaction, in their original order.
-    pub leveled: Vec<TableMeta<'v>>,
+    /// The tables of the usual policy, in their original order.
+    pub tiered: Vec<TableMeta<'v>>,
     /// The readable tables of large logs that have no tombstone and overlap no other table.
     records: Vec<TableMeta<'v>>,
 }
@@ -98,22 +94,22 @@ impl<'v> Partition<'v> {
         let mut records: Vec<_> =
             alone.filter(|t| logs.owner(t).is_some() && t.readable && t.tombstones == 0).collect();
         records.sort_by_key(|t| t.number);
-        let is_leveled = |t: &&TableMeta<'v>| records.binary_search_by_key(&t.number, |it| it.number).is_err();
-        let leveled = tables.iter().filter(is_leveled).copied().collect();
-        Partition { logs, leveled, records }
+        let is_tiered = |t: &&TableMeta<'v>| records.binary_search_by_key(&t.number, |it| it.number).is_err();
+        let tiered = tables.iter().filter(is_tiered).copied().collect();
+        Partition { logs, tiered, records }
     }
 
     /// Moves all tables of records to the last level, in one manifest edit.
     pub(super) fn pick_move(&self) -> Option<Compaction> {
         let upper: Vec<_> = self.records.iter().filter(|t| t.level < LAST_LEVEL).collect();
-        (!upper.is_empty()).then(|| Compaction { trivial_move: true, ..Compaction::merge(&upper, LAST_LEVEL) })
+        (!upper.is_empty()).then(|| Compaction::shift(&upper, LAST_LEVEL))
     }
 
-    /// Returns the due rewrites of single tables of records, with their scores.
+    /// Returns the due rewrites of single tables of records.
     ///
     /// The rest of a partly expired table expires next, and then frees the table without a write. Such a table is
     /// therefore rewritten only if its expired records are a large share of the whole log.
-    pub(super) fn pick_rewrites(&self, options: &CompactionOptions) -> impl Iterator<Item = (u64, Compaction)> {
+    pub(super) fn pick_rewrites(&self, options: &CompactionOptions) -> impl Iterator<Item = Candidate> {
         self.records.iter().filter_map(move |table| {
             let rewrite = pick_rewrite(table, options)?;
             let expired_bytes = table.expired_bytes(options);

@@ -10,9 +10,8 @@
 //!
 //! Costs are in bytes: a cost of 1 is the time that a compaction needs for 1 byte.
 
-use super::{Compaction, CompactionOptions, TableMeta, merge_level0, pick_level0, push_down, total_bytes};
+use super::{Candidate, Compaction, CompactionOptions, TableMeta, readable_runs, total_bytes};
 use crate::limits::LAST_LEVEL;
-use std::collections::BTreeSet;
 
 /// Cost of skipping one entry.
 const ENTRY_SKIP_COST: u64 = 16;
@@ -43,8 +42,9 @@ pub(super) fn is_due_for_space(dead_bytes: u64, input_bytes: u64, options: &Comp
     dead_bytes > 0 && dead_bytes.saturating_mul(100) >= input_bytes.saturating_mul(options.load.dead_percent_min())
 }
 
-/// Whether `upper` tables should move down a level in a compaction of `input_bytes`, to remove what they hide.
-fn should_push_down(upper: &[&TableMeta<'_>], input_bytes: u64, options: &CompactionOptions) -> bool {
+/// Whether `upper` tables hide enough to be merged with `bytes_below` of the last level.
+pub(super) fn should_push_down(upper: &[&TableMeta<'_>], bytes_below: u64, options: &CompactionOptions) -> bool {
+    let input_bytes = total_bytes(upper) + bytes_below;
     is_due_for_space(upper.iter().map(|t| t.hidden_bytes).sum(), input_bytes, options)
         || is_due_for_scans(upper.iter().map(|t| t.skip_cost + t.inherited_skip_cost).sum(), input_bytes)
 }
@@ -65,44 +65,26 @@ pub(super) fn rewrite_score(table: &TableMeta<'_>, options: &CompactionOptions) 
     }
 }
 
-/// Picks a compaction that removes the dead data of an overlap group, if one is due.
-pub(super) fn pick_group(
-    tables: &[TableMeta<'_>],
-    group: &[&TableMeta<'_>],
-    base: u8,
-    options: &CompactionOptions,
-) -> Option<(u64, Compaction)> {
-    let above: Vec<&TableMeta<'_>> = group.iter().copied().filter(|t| t.level == 0).collect();
-    let oldest = *above.iter().map(|t| t.run).collect::<BTreeSet<u64>>().first()?;
-    if group.iter().all(|t| t.readable) && should_push_down(&above, total_bytes(group), options) {
-        let forced = pick_level0(tables, group, base, false, &options.for_full_compaction());
-        return forced.map(|(_, picked)| (100, picked));
-    }
-    // The newer runs often hide only each other's entries. Merging them is cheaper than rewriting the base level.
-    let newer_cost = above.iter().filter(|t| t.run > oldest).map(|t| t.skip_cost).sum();
-    let is_due = above.iter().all(|t| t.readable) && is_due_for_scans(newer_cost, total_bytes(&above));
-    is_due.then(|| (100, merge_level0(&above)))
-}
-
-/// Picks a compaction that removes what a table of an intermediate level hides, if one is due.
-pub(super) fn pick_table(
-    tables: &[TableMeta<'_>],
-    table: &TableMeta<'_>,
-    options: &CompactionOptions,
-) -> Option<(u64, Compaction)> {
-    if !(1..LAST_LEVEL).contains(&table.level) || !should_push_down(&[table], table.bytes, options) {
-        return None;
-    }
-    let compaction = push_down(tables, table, options)?;
-    should_push_down(&[table], compaction.input_bytes, options).then_some((100, compaction))
-}
-
-/// Returns the skip cost that the output of a compaction within one level takes over from its `inputs`.
+/// Picks a merge of overlapping `upper` runs that stay above the last level, if scans have paid for it.
 ///
-/// The oldest run hides entries of lower levels, which such a compaction does not remove.
+/// The newer runs often hide only each other's entries. Merging them is cheaper than rewriting the last level. It is
+/// also all that a full compaction can do above an unreadable table.
+pub(super) fn pick_merge(upper: &[&TableMeta<'_>], options: &CompactionOptions) -> Option<Candidate> {
+    let runs = readable_runs(upper);
+    let (_, newer) = runs.split_last().filter(|(_, newer)| !newer.is_empty())?;
+    let compaction = Compaction::merge(&runs.concat());
+    match is_due_for_scans(newer.iter().flatten().map(|t| t.skip_cost).sum(), compaction.input_bytes) {
+        true => Some(Candidate::optional(100, compaction)),
+        false => options.full.then(|| Candidate::optional(0, compaction)),
+    }
+}
+
+/// Returns the skip cost that the output of a merge of upper runs takes over from its `inputs`.
+///
+/// The oldest run hides entries of lower levels, which such a merge does not remove.
 pub fn inherited_skip_cost(inputs: &[TableMeta<'_>]) -> u64 {
-    let oldest = inputs.iter().map(|t| t.run).min();
-    inputs.iter().map(|t| t.inherited_skip_cost + if Some(t.run) == oldest { t.skip_cost } else { 0 }).sum()
+    let oldest = inputs.iter().map(TableMeta::age).max();
+    inputs.iter().map(|t| t.inherited_skip_cost + if Some(t.age()) == oldest { t.skip_cost } else { 0 }).sum()
 }
 
 /// Returns the estimated size of the expired and hidden values in `tables`, in bytes.

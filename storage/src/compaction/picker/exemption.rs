@@ -1,11 +1,10 @@
 //! Compaction policy for a tree whose tables are being copied to a peer.
 //!
 //! The copied tables must stay as they are, or the next round of the transfer would carry their data again. Only the
-//! level-0 runs that are newer than the exemption are compacted, with each other. The policy is size-tiered, like
-//! RocksDB's universal compaction, so that a byte is rewritten only a few times however long the exemption lasts.
+//! level-0 runs that are newer than the exemption are compacted, with each other.
 
-use super::{Compaction, CompactionOptions, TableMeta, merge_level0, total_bytes};
-use std::collections::{BTreeMap, BTreeSet};
+use super::{Compaction, CompactionOptions, TableMeta, newest_runs, runs_of};
+use std::collections::BTreeSet;
 
 /// An exemption has no effect while the tree has more sorted runs than this multiple of `runs_max`.
 const RUNS_MAX_FACTOR: usize = 6;
@@ -28,23 +27,10 @@ impl Exemption {
     }
 
     /// Picks a compaction of the newest runs, once `runs_max` runs are newer than the exemption.
-    ///
-    /// It takes the 2 newest runs, and then each older run that is no larger than those taken so far.
     pub(super) fn pick(&self, tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
-        let mut runs = BTreeMap::<u64, Vec<&TableMeta<'_>>>::new();
-        tables.iter().filter(|t| t.level == 0).for_each(|t| runs.entry(t.run).or_default().push(t));
-        let is_free = |run: &&Vec<&TableMeta<'_>>| run.iter().all(|t| t.readable && t.number >= self.first_number);
-        let free: Vec<_> = runs.values().rev().take_while(is_free).collect();
-        if free.len() < options.runs_max.max(2) {
-            return None;
-        }
-        let mut inputs = Vec::new();
-        for (taken, run) in free.into_iter().enumerate() {
-            if taken >= 2 && total_bytes(run) > total_bytes(&inputs) {
-                break;
-            }
-            inputs.extend(run);
-        }
-        Some(merge_level0(&inputs))
+        let level0 = Vec::from_iter(tables.iter().filter(|t| t.level == 0));
+        let is_free = |run: &Vec<&TableMeta<'_>>| run.iter().all(|t| t.readable && t.number >= self.first_number);
+        let free: Vec<_> = runs_of(&level0).into_iter().take_while(is_free).collect();
+        (free.len() >= options.runs_max.max(2)).then(|| Compaction::merge(&newest_runs(&free)))
     }
 }

@@ -1,7 +1,6 @@
 use super::*;
 use proptest::prelude::*;
 use ringkv_wire::ids::KeyspaceId;
-use std::collections::BTreeMap;
 
 pub const MIB: u64 = 1 << 20;
 pub const OPTIONS: CompactionOptions = CompactionOptions {
@@ -36,17 +35,17 @@ pub fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v
     }
 }
 
-fn picked(tables: &[TableMeta<'_>]) -> Option<(Vec<u64>, u8, bool, bool)> {
+fn picked(tables: &[TableMeta<'_>]) -> Option<(Vec<u64>, u8, bool)> {
     let compaction = pick_compaction(tables, &OPTIONS)?;
-    Some((compaction.inputs.into_iter().collect(), compaction.level, compaction.bottommost, compaction.trivial_move))
+    Some((compaction.inputs.into_iter().collect(), compaction.level, compaction.trivial_move))
 }
 
 #[test]
 fn single_table_is_moved_trivially_unless_it_has_tombstones() {
     let mut table = meta(1, 0, 1, 46, (b"a", b"z"));
-    assert_eq!(picked(&[table]), Some((vec![1], 6, true, true)));
+    assert_eq!(picked(&[table]), Some((vec![1], 6, true)));
     table.tombstones = 1;
-    assert_eq!(picked(&[table]), Some((vec![1], 6, true, false)));
+    assert_eq!(picked(&[table]), Some((vec![1], 6, false)));
     assert_eq!(picked(&[meta(1, 6, 0, 46, (b"a", b"z"))]), None, "a last-level table is not moved again");
 }
 
@@ -55,10 +54,10 @@ fn only_the_group_over_its_trigger_is_compacted() {
     let low = meta(1, 6, 0, 20, (b"a", b"f"));
     let high = meta(2, 6, 0, 20, (b"g", b"m"));
     let above_high = meta(3, 0, 1, 3, (b"h", b"l"));
-    let above_low = meta(4, 0, 2, 4, (b"b", b"c"));
-    assert_eq!(picked(&[above_low, above_high, low, high]), None, "4 MiB over a base of 20 MiB is below the trigger");
+    let above_low = meta(4, 0, 2, 3, (b"b", b"c"));
+    assert_eq!(picked(&[above_low, above_high, low, high]), None, "3 MiB over 20 MiB is below the trigger");
     let [x, y, z] = [5, 6, 7].map(|number| meta(number, 0, number, 4, (b"k", b"l")));
-    assert_eq!(picked(&[z, y, x, above_low, above_high, low, high]), Some((vec![2, 3, 5, 6, 7], 6, true, false)));
+    assert_eq!(picked(&[z, y, x, above_low, above_high, low, high]), Some((vec![2, 3, 5, 6, 7], 6, false)));
     let corrupt = TableMeta { readable: false, ..high };
     assert_eq!(picked(&[z, y, x, above_low, above_high, low, corrupt]), None, "the base table is unreadable");
 }
@@ -79,7 +78,7 @@ fn flushes_until_compacted(number: u64, mib: u64) -> u64 {
 fn small_base_is_compacted_every_four_flushes_on_average() {
     let flushes = |mib| (0..100).map(|number| flushes_until_compacted(number, mib)).sum::<u64>();
     assert!((370..430).contains(&flushes(15)), "{}", flushes(15));
-    assert!(flushes(16) <= 300, "the size trigger of 35 to 75% applies: {}", flushes(16));
+    assert!(flushes(16) <= 300, "the size trigger of 20 to 70% applies: {}", flushes(16));
 }
 
 /// A store flushes its trees round-robin. If they all compacted in the same round, write latency would spike.
@@ -110,21 +109,70 @@ fn group_triggers_are_jittered() {
         (1..200).find(is_due).expect("some size triggers a compaction")
     };
     let all: Vec<u64> = (1..200).map(trigger_mib).collect();
-    assert!(all.iter().all(|mib| (35..=76).contains(mib)), "{all:?}");
-    let early = all.iter().filter(|mib| **mib < 55).count();
-    assert!((60..140).contains(&early), "{early} of 199 groups are due below 55%");
+    assert!(all.iter().all(|mib| (20..=71).contains(mib)), "{all:?}");
+    let early = all.iter().filter(|mib| **mib < 45).count();
+    assert!((60..140).contains(&early), "{early} of 199 groups are due below 45%");
+}
+
+const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"h"];
+
+/// Returns a last level of 8 tables of 256 MiB, numbered from 0, below level-0 runs of `mibs` that span all of them.
+/// The runs are numbered from 100, oldest first.
+fn wide_tree(mibs: &[u64]) -> Vec<TableMeta<'static>> {
+    let last = (0..).zip(KEYS).map(|(number, key)| meta(number, 6, 0, 256, (key, key)));
+    last.chain((100..).zip(mibs).map(|(run, mib)| meta(run, 0, run, *mib, (b"a", b"h")))).collect()
 }
 
 #[test]
-fn run_limit_triggers_compaction_regardless_of_size() {
-    let base = meta(1, 6, 0, 600, (b"a", b"z"));
-    let mut tables: Vec<_> = (0..7).map(|n| meta(10 + n, 0, 1 + n, 8, (b"c", b"d"))).collect();
-    tables.push(base);
-    assert_eq!(picked(&tables), None);
-    tables.insert(0, meta(20, 0, 9, 8, (b"a", b"z")));
-    assert_eq!(picked(&tables).map(|(inputs, ..)| inputs.len()), Some(9));
-    // With an empty base level, two runs are too few to compact.
+fn full_level0_merges_its_newest_runs() {
+    assert_eq!(picked(&wide_tree(&[1; 7])), None);
+    assert_eq!(picked(&wide_tree(&[1; 8])), Some(((100..108).collect(), 0, false)));
+    assert_eq!(picked(&wide_tree(&[8, 7, 6, 5, 1, 1, 1, 1])), Some(((104..108).collect(), 0, false)));
+    assert_eq!(picked(&wide_tree(&[36, 7, 6, 5, 4, 3, 2, 1])), Some(((101..108).collect(), 0, false)));
+}
+
+#[test]
+fn large_level0_goes_above_the_highest_stack() {
+    let mut tables = wide_tree(&[25; 8]);
+    assert_eq!(picked(&tables), Some(((100..108).collect(), 5, false)));
+    tables.extend([meta(50, 5, 0, 2, (b"c", b"c")), meta(51, 4, 0, 2, (b"c", b"c"))]);
+    assert_eq!(picked(&tables), Some(((100..108).collect(), 3, false)));
+    let cuts = Cuts::for_level(&tables, 3, &OPTIONS);
+    assert_eq!((Vec::from_iter(cuts.boundaries.iter().map(|key| key.1)), cuts.min_table_bytes), (KEYS.to_vec(), 0));
+}
+
+#[test]
+fn very_large_run_moves_to_the_stacks_and_is_cut_there() {
+    let mut tables = wide_tree(&[300, 1]);
+    assert_eq!(picked(&tables), Some((vec![100], 5, true)));
+    tables[8] = TableMeta { level: 5, run: 0, ..tables[8] };
+    assert_eq!(picked(&tables), Some((vec![100], 5, false)));
+}
+
+#[test]
+fn stack_sinks_into_free_levels_and_is_merged_when_full() {
+    let stack = |mibs: &[(u8, u64)]| {
+        let runs = mibs.iter().map(|&(level, mib)| meta(50 + u64::from(level), level, 0, mib, (b"c", b"c")));
+        picked(&Vec::from_iter(wide_tree(&[1]).into_iter().chain(runs)))
+    };
+    assert_eq!(stack(&[(5, 9), (3, 1)]), Some((vec![53], 4, true)));
+    assert_eq!(stack(&[(5, 9), (4, 1), (3, 1), (2, 1)]), None);
+    assert_eq!(stack(&[(5, 9), (4, 1), (3, 1), (2, 1), (1, 1)]), Some((vec![51, 52, 53, 54], 4, false)));
+    assert_eq!(stack(&[(5, 100), (4, 90)]), Some((vec![2, 54, 55], 6, false)), "level 0 stays above");
+}
+
+#[test]
+fn small_tables_share_a_range() {
+    let tables = Vec::from_iter((0..).zip(KEYS).map(|(number, key)| meta(number, 6, 0, 1, (key, key))));
+    let boundaries = Cuts::for_level(&tables, 5, &OPTIONS).boundaries;
+    assert_eq!(Vec::from_iter(boundaries.iter().map(|key| key.1)), [b"a", b"e"]);
+}
+
+#[test]
+fn runs_of_new_keys_wait_for_the_run_limit() {
+    let tables = Vec::from_iter((1..=8).map(|run| meta(run, 0, run, 8, (b"c", b"d"))));
     assert_eq!(picked(&tables[..2]), None);
+    assert_eq!(picked(&tables), Some(((1..=8).collect(), 6, false)));
 }
 
 #[test]
@@ -134,22 +182,8 @@ fn runs_newer_than_a_corrupt_table_are_compacted_in_level0() {
     tables.extend([bad, meta(2, 0, 2, 1, (b"a", b"z")), meta(1, 6, 0, 100, (b"a", b"z"))]);
     let compaction = pick_compaction(&tables, &OPTIONS).expect("16 runs exceed the limit");
     assert_eq!(compaction.inputs, (4..20).collect());
-    assert_eq!((compaction.level, compaction.run, compaction.bottommost), (0, 4, false));
-    assert_eq!(pick_compaction(&tables[8..], &OPTIONS), None, "8 runs are within the limit");
-}
-
-#[test]
-fn intermediate_level_compacts_its_cheapest_table() {
-    let last: Vec<_> = (b'a'..=b'p').map(|n| [n]).collect();
-    let mut tables: Vec<_> = last.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, 350, (key, key))).collect();
-    assert_eq!(base_level(&tables, &OPTIONS), 5, "10% of the last level exceeds level 0's 64 MiB");
-    tables.push(meta(100, 5, 0, 500, (b"a", b"c")));
-    tables.push(meta(101, 5, 0, 600, (b"d", b"d")));
-    assert_eq!(picked(&tables), Some((vec![3, 101], 6, true, false)), "1,100 MiB exceeds 10% of 5,600 MiB");
-    // Level 0 is compacted into the intermediate level, and keeps its tombstones.
-    tables.pop();
-    tables.extend((200..204).map(|n| TableMeta { tombstones: 5, ..meta(n, 0, n, 100, (b"a", b"b")) }));
-    assert_eq!(picked(&tables), Some((vec![100, 200, 201, 202, 203], 5, false, false)));
+    assert_eq!((compaction.level, compaction.run), (0, 4));
+    assert_eq!(pick_compaction(&tables[9..], &OPTIONS), None, "7 runs are within the limit");
 }
 
 /// Tombstones count with the bytes that they free, not only with their own size.
@@ -159,7 +193,7 @@ fn small_tombstones_that_reclaim_much_trigger_compaction() {
     let deletes =
         |frees: u64| TableMeta { tombstones: 1, reclaimable_bytes: frees * MIB, ..meta(3, 0, 1, 2, (b"a", b"m")) };
     assert_eq!(picked(&[&[deletes(20)], &below[..]].concat()), None, "freeing 10% is below the trigger");
-    assert_eq!(picked(&[&[deletes(150)], &below[..]].concat()), Some((vec![1, 3], 6, true, false)));
+    assert_eq!(picked(&[&[deletes(150)], &below[..]].concat()), Some((vec![1, 3], 6, false)));
 }
 
 #[test]
@@ -168,9 +202,9 @@ fn small_adjacent_tables_are_joined_when_idle() {
     let mut tables: Vec<_> = keys.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, 20, (key, key))).collect();
     assert_eq!(picked(&tables[..64]), None, "64 tables are within the limit");
     // The target size, 1/16 of 2,000 MiB, fits six tables of 20 MiB.
-    assert_eq!(picked(&tables), Some(((0..6).collect(), 6, true, false)));
+    assert_eq!(picked(&tables), Some(((0..6).collect(), 6, false)));
     tables.iter_mut().step_by(4).for_each(|table| table.readable = false);
-    assert_eq!(picked(&tables), Some((vec![1, 2, 3], 6, true, false)), "unreadable tables are skipped");
+    assert_eq!(picked(&tables), Some((vec![1, 2, 3], 6, false)), "unreadable tables are skipped");
     let large: Vec<_> = keys.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, 200, (key, key))).collect();
     assert_eq!(picked(&large), None, "two tables of 200 MiB exceed the maximum table size");
     let sizes = |n: usize| if n.is_multiple_of(2) { 200 } else { 20 };
@@ -185,24 +219,34 @@ fn tiny_tables_are_joined_early_even_next_to_a_larger_one() {
     let mut tables: Vec<_> = (0..12).map(tiny).collect();
     tables[0].bytes = 4 * MIB;
     assert_eq!(picked(&tables[..9]), None, "9 tables are within the limit for 4 MiB");
-    assert_eq!(picked(&tables), Some(((1..12).collect(), 6, true, false)));
+    assert_eq!(picked(&tables), Some(((1..12).collect(), 6, false)));
 }
 
 /// Applies `compaction` to a model in which a table is `(level, run, number, one-byte keys)`.
 fn apply_compaction(tables: &mut Vec<(u8, u64, u64, Vec<u8>)>, compaction: &Compaction, next: &mut u64) {
-    let mut keys = BTreeMap::new();
-    tables.retain(|(_, _, number, held)| {
-        let is_input = compaction.inputs.contains(number);
-        if is_input {
-            held.iter().for_each(|key| *keys.entry(*key).or_insert(0) += 1);
+    if compaction.trivial_move {
+        for table in tables.iter_mut().filter(|table| compaction.inputs.contains(&table.2)) {
+            *table = (compaction.level, compaction.run, table.2, table.3.clone());
         }
-        !is_input
-    });
-    let all: Vec<u8> = keys.into_keys().collect();
-    for part in all.chunks(if compaction.table_bytes == u64::MAX { usize::MAX } else { 3 }) {
+        return;
+    }
+    let all_metas = metas(tables);
+    let cuts = Cuts::for_level(&all_metas, compaction.level, &TINY);
+    let boundaries = Vec::from_iter(cuts.boundaries.iter().map(|key| key.1[0]));
+    let inputs = tables.extract_if(.., |table| compaction.inputs.contains(&table.2));
+    let keys = Vec::from_iter(inputs.flat_map(|table| table.3).collect::<BTreeSet<u8>>());
+    let is_uncut = |a: &u8, b: &u8| !boundaries.iter().any(|boundary| a < boundary && boundary <= b);
+    let table_keys = if compaction.table_bytes == u64::MAX { usize::MAX } else { 3 };
+    for part in keys.chunk_by(is_uncut).flat_map(|range| range.chunks(table_keys)) {
         *next += 1;
         tables.push((compaction.level, compaction.run, *next, part.to_vec()));
     }
+}
+
+const TINY: CompactionOptions = CompactionOptions { runs_max: 3, table_bytes: 3, ..OPTIONS };
+
+fn overlap(a: &TableMeta<'_>, b: &TableMeta<'_>) -> bool {
+    a.smallest <= b.largest && b.smallest <= a.largest
 }
 
 fn metas(tables: &[(u8, u64, u64, Vec<u8>)]) -> Vec<TableMeta<'_>> {
@@ -224,14 +268,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn compaction_terminates_and_preserves_level_invariants(flushes in prop::collection::vec(prop::collection::btree_set(any::<u8>(), 1..20), 1..40)) {
-        let options = CompactionOptions { runs_max: 3, table_bytes: 3, ..OPTIONS };
         let mut tables = Vec::new();
         let mut next = 0;
         for (run, flush) in (1u64..).zip(&flushes) {
             next += 1;
             tables.push((0, run, next, flush.iter().copied().collect()));
             for full in [false, run == flushes.len() as u64] {
-                let options = CompactionOptions { full, ..options };
+                let options = CompactionOptions { full, ..TINY };
                 for compactions in 0.. {
                     let all_metas = metas(&tables);
                     let Some(compaction) = pick_compaction(&all_metas, &options) else { break };
@@ -239,16 +282,15 @@ proptest! {
                     let is_input = |meta: &&TableMeta<'_>| compaction.inputs.contains(&meta.number);
                     for input in all_metas.iter().filter(is_input) {
                         for other in all_metas.iter().filter(|meta| !compaction.inputs.contains(&meta.number) && overlap(meta, input)) {
-                            let newer = (other.level, std::cmp::Reverse(other.run)) < (input.level, std::cmp::Reverse(input.run));
-                            prop_assert!(newer || other.level > compaction.level, "older {other:?} stays above the output of {compaction:?}");
-                            prop_assert!(newer || !compaction.bottommost, "bottommost compaction overlaps the older {other:?}");
+                            let newer = other.age() < input.age();
+                            let output_age = (compaction.level, Reverse(compaction.run));
+                            prop_assert!(newer || other.age() > output_age, "older {other:?} stays above the output of {compaction:?}");
                         }
                     }
                     apply_compaction(&mut tables, &compaction, &mut next);
-                    for level in 1..=LAST_LEVEL {
-                        let mut held: Vec<_> = tables.iter().filter(|table| table.0 == level).map(|table| (table.3[0], table.3[table.3.len() - 1])).collect();
-                        held.sort_unstable();
-                        prop_assert!(held.windows(2).all(|pair| pair[0].1 < pair[1].0), "level {level}: {held:?}");
+                    let all_metas = metas(&tables);
+                    for run in runs_of(&Vec::from_iter(&all_metas)) {
+                        prop_assert_eq!(overlapping(run.iter().copied()).len(), run.len(), "{:?}", run);
                     }
                 }
             }
@@ -263,7 +305,7 @@ fn degraded_table_is_rewritten_in_its_level() {
     let below = meta(2, 6, 0, 200, (b"a", b"z"));
     assert_eq!(picked(&[table, below]), None);
     table.degraded = true;
-    assert_eq!(picked(&[table, below]), Some((vec![4], 5, false, false)));
+    assert_eq!(picked(&[table, below]), Some((vec![4], 5, false)));
     table.readable = false;
     assert_eq!(picked(&[table, below]), None, "an unreadable table is not rewritten");
 }
@@ -314,5 +356,15 @@ fn skip_cost_buys_the_cheapest_compaction_that_helps() {
 fn tiny_flushes_do_not_rewrite_a_large_base() {
     let tiny = |run| TableMeta { bytes: 4096, ..meta(1 + run, 0, run, 0, (b"a", b"z")) };
     let tables: Vec<_> = (1..=8).rev().map(tiny).chain([meta(1, 6, 0, 200, (b"a", b"z"))]).collect();
-    assert_eq!(picked(&tables), Some(((2..=9).collect(), 0, false, false)));
+    assert_eq!(picked(&tables), Some(((2..=9).collect(), 0, false)));
+}
+
+#[test]
+fn dead_data_in_a_wide_table_reaches_the_stacks() {
+    let hiding = |mib| {
+        let mut tables = wide_tree(&[1]);
+        tables[8].hidden_bytes = mib * MIB;
+        picked_at(Load::Idle, &tables)
+    };
+    assert_eq!([hiding(1), hiding(20)], [None, Some((vec![100], 5))]);
 }

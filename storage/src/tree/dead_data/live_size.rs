@@ -61,17 +61,21 @@ impl<D: Disk> Estimator<'_, D> {
         let mut blocks = 0;
         for table in version.tables() {
             if let Some((offsets, count)) = extent(table, keyspace, &mut size).await? {
-                extents.push((table, offsets));
+                // A compressed block weighs as much as another, or the live data could get too few samples.
+                let weight = (offsets.end - offsets.start).max((count * self.engine.options.block_bytes) as u64);
+                extents.push((table, offsets, weight.max(1)));
                 blocks += count as u64;
             }
         }
-        let total: u64 = extents.iter().map(|(_, offsets)| offsets.end - offsets.start).sum();
+        let total: u64 = extents.iter().map(|(.., weight)| weight).sum();
         let samples = (SAMPLE_BYTES * blocks / total.max(1)).clamp(SAMPLES_MIN, SAMPLES_MAX);
-        // The samples are evenly spaced over the bytes of all extents, and each stands for one step.
-        let step = total.div_ceil(samples).max(1);
-        let mut skip = step / 2;
-        for (table, offsets) in extents {
-            let mut at = offsets.start + skip;
+        // The samples are evenly spaced over the weights of all extents, and each stands for one step.
+        let step_weight = total.div_ceil(samples).max(1);
+        let mut skip_weight = step_weight / 2;
+        for (table, offsets, weight) in extents {
+            let bytes_per_weight = (offsets.end - offsets.start) as f64 / weight as f64;
+            let step = ((step_weight as f64 * bytes_per_weight) as u64).max(1);
+            let mut at = offsets.start + (skip_weight as f64 * bytes_per_weight) as u64;
             while at < offsets.end {
                 let table = indexed(table, &mut size).await?;
                 let Some(index) = table.index() else { break };
@@ -83,7 +87,7 @@ impl<D: Disk> Estimator<'_, D> {
                     (live_bytes * (steps * step) as f64 / (block.end() - span_start(&index, number)) as f64) as u64;
                 at += steps * step;
             }
-            skip = at.saturating_sub(offsets.end);
+            skip_weight = (at.saturating_sub(offsets.end) as f64 / bytes_per_weight) as u64;
         }
         Ok(size)
     }

@@ -2,7 +2,7 @@
 
 use crate::compaction::activity::Load;
 use crate::compaction::picker::dead_data::dead_bytes;
-use crate::compaction::picker::{Backlog, CompactionOptions, Exemption, backlog, level0_split};
+use crate::compaction::picker::{Backlog, CompactionOptions, Cuts, Exemption, backlog};
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
@@ -247,7 +247,7 @@ impl<D: Disk> Levels<D> {
         }
     }
 
-    /// Returns the most level-0 runs that one due compaction would merge, or 0 if none is due.
+    /// Returns the most level-0 runs that wait for a due compaction, or 0 if none do.
     pub fn due_runs(&self) -> usize {
         self.picker.backlog.get().runs
     }
@@ -257,11 +257,11 @@ impl<D: Disk> Levels<D> {
         self.picker.dead_bytes.get()
     }
 
-    /// Returns the result of [`level0_split`] for this tree, with encoded keys.
-    pub(crate) fn level0_split(&self, engine: &EngineState<D>) -> (Vec<Vec<u8>>, u64) {
+    /// Returns the [`Cuts`] for new tables in `level`, with encoded keys.
+    pub(crate) fn cuts(&self, engine: &EngineState<D>, level: u8) -> (Vec<Vec<u8>>, u64) {
         let version = self.version();
-        let (boundaries, min_table_bytes) = level0_split(&version.table_metas(), &engine.compaction_options());
-        (boundaries.into_iter().map(encoded_key).collect(), min_table_bytes)
+        let cuts = Cuts::for_level(&version.table_metas(), level, &engine.compaction_options());
+        (cuts.boundaries.into_iter().map(encoded_key).collect(), cuts.min_table_bytes)
     }
 
     /// Updates the throttle's inputs after a change of the tables, their dead data or the exemption.

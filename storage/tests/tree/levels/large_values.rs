@@ -1,6 +1,6 @@
 //! Flushes, compactions and scrubbing yield within a large value.
 
-use crate::harness::{Replica, flush_point, options, session_records};
+use crate::harness::{Replica, flush_point, session_records, uncompressed_flushes};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
 use ringkv_storage::sst::block::compression::Compression;
@@ -27,7 +27,7 @@ impl Scheduler for YieldCounter {
 
 /// Asserts that each job yields once per 128 KiB in each of its passes over `value`.
 fn check_yields(value: &[u8], codec: Compression, compaction_passes: usize, scrub_passes: usize) {
-    let options = EngineOptions { compression: codec, bottommost_compression: codec, ..options(1) };
+    let options = EngineOptions { bottommost_compression: codec, ..uncompressed_flushes(1) };
     let mut replica = Replica::with_options(FaultDisk::new(1), options);
     replica.write(1, b"a", Some(b"small"));
     replica.write_with_expiry(1, b"b", Some(value), 1_000_000);

@@ -1,6 +1,6 @@
 //! Tests of the removal of a tree and of a store's directory.
 
-use crate::harness::{DIR, Replica, SHARD, flush_point, open, scan_all, table_files};
+use crate::harness::{DIR, Replica, SHARD, flush_point, open, scan_all, table_files, uncompressed_flushes};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, remove_dir_all};
@@ -11,7 +11,7 @@ const OTHER: ShardId = ShardId(9);
 
 /// Returns a replica with 3 flushes and an unflushed write. Its engine also has the tree `OTHER`, with one table.
 fn loaded(seed: u64) -> Replica {
-    let mut replica = Replica::new(FaultDisk::new(seed));
+    let mut replica = Replica::with_options(FaultDisk::new(seed), uncompressed_flushes(0));
     for round in 0..3u8 {
         (0..40u8).for_each(|key| replica.write(1, &[round, key], Some(&[key; 1000])));
         replica.flush().expect("flush failed");

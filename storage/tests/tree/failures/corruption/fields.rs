@@ -25,7 +25,7 @@ fn value(n: u8, round: u8) -> Vec<u8> {
     (0..bytes).map(|at| if at % 100 < 50 { noise() } else { n }).collect()
 }
 
-/// Builds a store with tables in levels 0, 5 and 6, and with tombstones. The lower levels use `compression`.
+/// Builds a store with tables in levels 0 and 4 to 6, and with tombstones.
 fn store(compression: Compression) -> Replica {
     let options = EngineOptions { compression, bottommost_compression: compression, ..levels::options(0) };
     let mut replica = Replica::with_options(FaultDisk::new(1), options);
@@ -45,7 +45,7 @@ fn store(compression: Compression) -> Replica {
         }
     }
     let used_levels: BTreeSet<u8> = levels::levels(&replica.disk).into_values().collect();
-    assert_eq!(used_levels, [0, 5, 6].into(), "levels in use");
+    assert_eq!(used_levels, [0, 4, 5, 6].into(), "levels in use");
     replica
 }
 
