@@ -365,6 +365,11 @@ impl<D: Disk> Engine<D> {
         write_delay_ns_per_byte(smoothed, fill) + runs_delay_ns_per_byte(runs)
     }
 
+    /// Returns whether a lookup waits because too many blocks or bytes are being read.
+    pub fn has_queued_reads(&self) -> bool {
+        self.0.reads_in_flight.has_queue()
+    }
+
     /// Gives the throttle the highest [`Levels::due_runs`](crate::tree::Levels::due_runs) among the trees that the
     /// owner is able to compact.
     pub fn set_due_runs(&self, runs: usize) {

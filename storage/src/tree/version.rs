@@ -8,9 +8,10 @@ use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta, pick_c
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::key::{KeyRange, Record};
+use crate::key::{KeyRange, Record, Value};
 use crate::limits::LAST_LEVEL;
 use crate::manifest::{FlushPoint, TableEntry, TreeRecord};
+use crate::memtable::LARGE_VALUE_BYTES;
 use crate::sst::index::{Head, Seek};
 use crate::sst::reader::{GetResult, Table, find_in};
 use crate::tree::run::{LiveTable, Run};
@@ -485,7 +486,16 @@ pub(super) async fn get_from_table<D: Disk>(
         }
     };
     let block = table.read_block(handle, cache).await?;
-    Ok(block.view().map_or(GetResult::NotFound, |view| find_in(view, key.tree_key(), key.hash)))
+    let Some(entry) = block.view().and_then(|view| view.find(key.tree_key(), key.hash)) else {
+        return Ok(GetResult::NotFound);
+    };
+    Ok(match entry.record {
+        // A large value is most of its block, and keeps it instead of being copied.
+        Record { value: Some(value), version, expiry_ms } if value.len() >= LARGE_VALUE_BYTES => {
+            GetResult::Value(Value { value: block.buffer().slice_ref(value), version, expiry_ms })
+        }
+        record => record.to_value().map_or(GetResult::Deleted, GetResult::Value),
+    })
 }
 
 /// Returns the table of `run` whose key range contains `key`, or its error if that table is closed.

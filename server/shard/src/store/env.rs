@@ -102,6 +102,11 @@ impl Env {
         self.spawn(self.read_timer.clone().time_each_wait(task));
     }
 
+    /// Returns whether the reads of clients wait for each other.
+    pub(super) fn has_read_queue(&self) -> bool {
+        self.read_timer.has_queue() || self.engine.has_queued_reads()
+    }
+
     /// Returns whether the store fails so often that others should take its replicas.
     pub(super) fn is_unreliable(&self) -> bool {
         self.failures.is_unreliable(self.timing.iteration_start().boot_ns, self.map.settings.replace_after_ms)

@@ -94,6 +94,11 @@ struct ReadWaiter<'f> {
 }
 
 impl InflightReads {
+    /// Returns whether a read waits for others to end.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.small_reads.queue.is_busy() || self.large_bytes.queue.is_busy()
+    }
+
     fn join(&self, block_key: (u64, usize)) -> ReadWaiter<'_> {
         let in_flight = self.reads.borrow_mut().entry(block_key).or_default().clone();
         ReadWaiter { reads: self, block_key, in_flight }

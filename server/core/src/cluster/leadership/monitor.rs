@@ -537,6 +537,19 @@ mod tests {
     }
 
     #[test]
+    fn late_event_loop_is_no_stall_of_the_disk() {
+        let is_stalled = |lag_ms: u64| {
+            let mut monitor = Monitor::new(0);
+            let peer = StoreId::new(2, 0);
+            hear(&mut monitor, peer, StoreHeartbeat::default());
+            let local = Local { waiting_ns: 1_200 * MS, waiting_bytes: 100, lag_ns: lag_ms * MS, ..Local::default() };
+            monitor.tick(100 * MS, &[peer].into(), local, |_| false);
+            monitor.speed.is_disk_stalled
+        };
+        assert_eq!([is_stalled(1), is_stalled(400)], [true, false]);
+    }
+
+    #[test]
     fn leaders_return_to_a_disk_that_was_full_only_once_it_keeps_space_to_spare() {
         let mut monitor = Monitor::new(0);
         let mut is_fit_at = |seconds: u64, priority, lacks_spare_space| {

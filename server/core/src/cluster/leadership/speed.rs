@@ -51,6 +51,8 @@ const RECOVERED_NS: u64 = 1_000 * MS;
 const STRICT_NS: u64 = 600_000 * MS;
 /// A write waits for its leader's event loop when it arrives, when it is durable, and when a follower replies.
 const ITERATIONS_PER_WRITE: u64 = 3;
+/// A disk operation waits for the event loop before it starts, between its two steps, and after its end.
+const ITERATIONS_PER_IO: u64 = 3;
 
 /// The delays of a store at one tick.
 pub(super) struct Sample {
@@ -129,13 +131,14 @@ impl Speed {
         self.peak_sync_ns = (self.peak_sync_ns / 16 * 15).max(self.last_sync_ns);
         self.lag_ns = (7 * self.lag_ns + local.lag_ns.min(SAMPLE_NS_MAX)) / 8;
         let is_sync_recent = now_ns < self.synced_at_ns + RECENT_SYNC_NS;
-        // A late event loop sees the end of a write or read late, which is no fault of the disk.
+        // A late event loop starts each step of a write or read late, and sees its end late. The disk is not at fault.
+        let late_ns = local.lag_ns.saturating_mul(ITERATIONS_PER_IO);
         Sample {
             reported_sync_ns: self.peak_sync_ns.max(local.waiting_ns),
             synced_ns: if is_sync_recent { self.last_sync_ns } else { 0 },
-            writing_ns: local.waiting_ns.saturating_sub(local.lag_ns + local.waiting_bytes * DISK_NS_PER_BYTE),
+            writing_ns: local.waiting_ns.saturating_sub(late_ns).saturating_sub(local.waiting_bytes * DISK_NS_PER_BYTE),
             is_writing_entries: local.waiting_bytes > 0,
-            reading_ns: local.reading_ns.saturating_sub(local.lag_ns),
+            reading_ns: local.reading_ns.saturating_sub(late_ns),
             cpu_ns: ITERATIONS_PER_WRITE * self.lag_ns,
             network_ns,
         }

@@ -197,7 +197,7 @@ impl HealthHandler<'_> {
             synced_ns: self.health.synced_ns.take(),
             waiting_ns: self.wal.oldest_submission_ns().map_or(0, |since_ns| now.boot_ns.saturating_sub(since_ns)),
             waiting_bytes: self.wal.unsynced_bytes() as u64,
-            reading_ns: self.env.read_timer.waiting_ns(now.boot_ns).max(saving_ns),
+            reading_ns: self.env.read_timer.waiting_ns(now.boot_ns, self.env.engine.has_queued_reads()).max(saving_ns),
             lag_ns,
             node: self.env.config.id.node,
             priority: self.store_priority(),
@@ -219,7 +219,7 @@ impl HealthHandler<'_> {
         let is_writing_late = local.waiting_ns > SHORTAGE_NS || self.env.is_write_stalled();
         let short = Shortages {
             cpu: local.lag_ns > SHORTAGE_NS || busy_ns > elapsed_ns / 4 * 3,
-            disk: is_writing_late || self.env.read_timer.has_queue(),
+            disk: is_writing_late || self.env.has_read_queue(),
             memory: self.net.conns.lacks_memory(),
         };
         let refusals = Refusals { by_clients: self.counters.refused_by_clients, by_store: self.counters.busy };

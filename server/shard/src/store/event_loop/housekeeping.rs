@@ -79,7 +79,7 @@ impl Store {
 
     fn periodic_tick(&mut self, now: Now) {
         self.shards.set_loop_lag(self.env.timing.decay_lag());
-        let has_slow_request = self.consensus.transactions.has_slow_request(now) || self.env.read_timer.has_queue();
+        let has_slow_request = self.consensus.transactions.has_slow_request(now) || self.env.has_read_queue();
         self.net().report_progress(now, has_slow_request);
         self.consensus.transactions.log_stuck_locks(now, self.env.config.id, &self.env.map);
         self.note_leader_contact(now);

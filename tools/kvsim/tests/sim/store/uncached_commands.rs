@@ -155,7 +155,7 @@ fn cached_get_does_not_wait_for_the_cache_misses_of_its_client() {
 }
 
 #[test]
-fn large_values_are_sent_without_a_copy_from_memtables_and_the_cache_also_beside_a_miss() {
+fn large_values_are_sent_without_a_copy_from_memtables_the_cache_and_the_disk() {
     const LENGTHS: [usize; 6] = [16 << 10, 3, 100_000, (16 << 10) - 1, 300_000, 20_000];
     let value = |at: usize| Bytes::from_iter((0..LENGTHS[at]).map(|n| (n % 251 + at) as u8));
     let key = |at: usize| Bytes::from(format!("large{at}"));
@@ -183,7 +183,7 @@ fn large_values_are_sent_without_a_copy_from_memtables_and_the_cache_also_beside
         harness.sleep(2_000);
         assert!(harness.cluster.running_counter("flushes") >= 3);
         [0, 4].into_iter().for_each(put);
-        assert_eq!(read_all(), if has_misses { 0 } else { 436_384 });
+        assert_eq!(read_all(), if has_misses { 100_000 } else { 436_384 });
         assert_eq!(harness.cluster.running_counter("reads_from_disk") > 0, has_misses);
     }
 }

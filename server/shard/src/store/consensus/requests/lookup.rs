@@ -43,7 +43,7 @@ const DISK_READS_MAX: usize = 4096;
 const LOOKUPS_PER_YIELD: usize = 32;
 /// The memory that one lookup takes while it waits for the disk, without its key.
 const LOOKUP_BYTES: usize = 1 << 10;
-/// A task may always hold one value up to this size.
+/// A task may always hold one value up to this size. A larger one is not copied into its reply.
 const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
 const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
@@ -72,6 +72,8 @@ pub(crate) struct PendingRead {
     pub(crate) flags: ReadFlags,
     /// The longest time for which a long poll is held, ms.
     pub(crate) wait_ms_max: u16,
+    /// The number of the client's earlier attempts.
+    pub(crate) attempts: u16,
 }
 
 #[derive(Clone)]
@@ -118,6 +120,7 @@ impl PendingRead {
             flags: ReadFlags::default(),
             // A call's timeout allows for one whole wait, which an earlier attempt may have used.
             wait_ms_max: POLL_WAIT_MS as u16 / if header.attempt == 0 { 1 } else { 8 },
+            attempts: header.attempt,
         }
     }
 
@@ -178,7 +181,7 @@ impl ReadHandler<'_> {
             header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.env.timing.iteration_start());
         }
         header.store_us = store_us;
-        let max_bytes = self.net.conns.max_reply_bytes(&self.env.host, read.reply_to.conn);
+        let max_bytes = self.net.conns.max_retry_reply_bytes(&self.env.host, read.reply_to.conn, read.attempts);
         if max_bytes == 0 {
             header.status = Status::Busy;
             return self.replies().reject_with(read.reply_to, header);
@@ -402,13 +405,18 @@ impl ReadHandler<'_> {
         let reply_to = read.reply_to;
         header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         let bytes = results.reply.bytes;
-        if bytes > self.net.conns.max_reply_bytes(&self.env.host, reply_to.conn) || !results.has_progress {
+        let max_bytes = self.net.conns.max_retry_reply_bytes(&self.env.host, reply_to.conn, read.attempts);
+        if bytes > max_bytes || !results.has_progress {
             header.status = Status::Busy;
             return self.replies().reject_with(reply_to, header);
         }
         self.count_read(slot, read);
         if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
-            results.reply.encode(&header, out);
+            let shared = results.reply.encode(&header, out);
+            if shared.bytes > 0 {
+                self.counters.reply_bytes_shared += shared.bytes as u64;
+                self.net.conns.finish_reply_with(reply_to.conn, shared);
+            }
             self.net.conns.count_reply_bytes(reply_to.tenant, bytes);
         }
     }
@@ -521,16 +529,23 @@ impl PartialReply {
         self.bytes = STATUS_HEADER_BYTES + self.hits.len();
     }
 
-    /// Appends `header` and the results to `out`, in request order.
-    fn encode(&self, header: &StatusHeader, out: &mut Vec<u8>) {
+    /// Appends `header` and the results to `out`, in request order. Returns the large values, which are not copied.
+    fn encode(&self, header: &StatusHeader, out: &mut Vec<u8>) -> Insertions {
         header.encode(self.keys as u32, out);
+        let mut shared = Insertions::default();
         let mut from = 0;
         for miss in &self.misses {
             out.extend_from_slice(&self.hits[from..miss.offset]);
-            put_read_result(&miss.result, out);
+            match &miss.result {
+                ReadResult::Found(value::Value { value, version, ttl }) if value.len() > SMALL_VALUE_BYTES => {
+                    put_or_share((*version, *ttl), (value, Some(value)), out, &mut shared);
+                }
+                result => put_read_result(result, out),
+            }
             from = miss.offset;
         }
         out.extend_from_slice(&self.hits[from..]);
+        shared
     }
 }
 
@@ -578,7 +593,7 @@ mod tests {
         let held = HeldBytes { all: Rc::default(), all_max: 0, tenant: Tenant::CLUSTER, own: 0 };
         let answers = ringkv_storage::disk::fault::block_on(DiskReadResults::read(gets, partial, held, result));
         let mut reply = Vec::new();
-        answers.reply.encode(&StatusHeader::new(Status::Ok), &mut reply);
+        let reply = answers.reply.encode(&StatusHeader::new(Status::Ok), &mut reply).copy(&reply, 0);
         let (_, results) = decode_read_reply(reply.into()).expect("the reply is well formed").remove(0);
         let summarize = |result| match result {
             ReadResult::Found(value) => Some((value.len(), value[0])),

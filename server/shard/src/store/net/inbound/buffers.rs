@@ -19,6 +19,8 @@ use std::collections::VecDeque;
 const BACKLOG_OVERLOADED_BYTES: usize = 64 << 10;
 /// A reply up to this size may join a backlog. A refusal would wait as long, and each retry might meet a new backlog.
 const SMALL_REPLY_BYTES: usize = 4 << 10;
+/// The number of attempts with which a read has all of the room for retries, which is half of the bound.
+const RETRY_STEPS: usize = 16;
 /// A request up to this size is always received. The number of connections bounds the memory of such requests.
 const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// Time without progress after which a client may lose its connection, ns.
@@ -129,7 +131,15 @@ impl Conns {
 
     /// Returns the size of the largest read reply that the store's load and the backlog of `conn` allow.
     pub(crate) fn max_reply_bytes(&self, host: &SharedHost, conn: ConnId) -> usize {
-        let max_bytes = self.reply_room_bytes(conn);
+        self.max_retry_reply_bytes(host, conn, 0)
+    }
+
+    /// Like [`Conns::max_reply_bytes`], after `attempts` earlier ones. Each adds room, so the oldest reads come first.
+    /// Otherwise a few of many clients would be refused until their timeout.
+    pub(crate) fn max_retry_reply_bytes(&self, host: &SharedHost, conn: ConnId, attempts: u16) -> usize {
+        let extra_bytes = self.buffer_bytes / (2 * RETRY_STEPS) * usize::from(attempts).min(RETRY_STEPS);
+        let has_room = self.total_reply_bytes() <= self.buffer_bytes + extra_bytes;
+        let max_bytes = if has_room { usize::MAX } else { self.reply_room_bytes(conn) };
         if self.unsent_bytes(host, conn) <= max_bytes.min(BACKLOG_BUSY_BYTES) {
             max_bytes
         } else if self.total_reply_bytes() <= self.buffer_bytes + MESSAGE_BYTES_MAX {
