@@ -4,6 +4,7 @@
 //! `docs/project/benchmarking.md` describes the method.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ use ringkv_admin::wait::repeat;
 use ringkv_process::errln;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_testbed::Cluster;
+use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::admin::{Command, InitOptions};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::output;
 
@@ -31,8 +33,8 @@ use report::Report;
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest wait for the moves of a join, or for a split.
 const REST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Disk space per byte of live data: 3 replicas, each with up to twice its data.
-const DISK_BYTES_PER_BYTE: u64 = 6;
+/// The interval at which a run with one shard checks its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts three nodes, fills them, and then overwrites, deletes and reads random keys for a long time
 ///
@@ -43,12 +45,16 @@ const DISK_BYTES_PER_BYTE: u64 = 6;
 /// could not start.
 #[derive(Debug, clap::Args)]
 pub struct SoakArgs {
-    /// Live data of each of the three nodes, in records of 1 KiB. The run needs 6 times as much disk space, and
-    /// 1.5 GiB for each of --stores.
-    #[arg(long, default_value = "4GiB", value_name = "SIZE")]
+    /// Starts one node with one shard instead, and runs until the data is overwritten once. The second node then takes
+    /// one half of the split. The defaults become 16GiB of data and 512MiB of memory.
+    #[arg(long, conflicts_with = "minutes")]
+    one_shard: bool,
+    /// Live data of each node, in records of 1 KiB. The run needs 6 times as much disk space, or 3 times with
+    /// --one-shard, and 1.5 GiB for each of --stores.
+    #[arg(long, default_value = "4GiB", default_value_if("one_shard", "true", "16GiB"), value_name = "SIZE")]
     data: ByteSize,
     /// Memory budget of each node. The default allows at most 3 stores.
-    #[arg(long, default_value = "256MiB", value_name = "SIZE")]
+    #[arg(long, default_value = "256MiB", default_value_if("one_shard", "true", "512MiB"), value_name = "SIZE")]
     memory: ByteSize,
     /// Stores of each node, each on its own thread.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
@@ -102,7 +108,9 @@ async fn start_cluster(args: &SoakArgs) -> anyhow::Result<Cluster> {
     let free = ByteSize(space.f_bavail.saturating_mul(space.f_frsize));
     // The default reserve follows the size of the file system, of which the run may have only a small part.
     let reserve_mib = 256 * u64::from(args.stores);
-    let needed = ByteSize(args.data.0.saturating_mul(DISK_BYTES_PER_BYTE).saturating_add((6 * reserve_mib) << 20));
+    // A replica has up to twice its data, and one that moves is on two nodes.
+    let disk_bytes_per_byte = if args.one_shard { 3 } else { 6 };
+    let needed = ByteSize(args.data.0.saturating_mul(disk_bytes_per_byte).saturating_add((6 * reserve_mib) << 20));
     ensure!(
         free >= needed,
         "the run needs {needed} of disk space, but {free} are free; change --dir, --data or --stores"
@@ -112,7 +120,7 @@ async fn start_cluster(args: &SoakArgs) -> anyhow::Result<Cluster> {
         None => std::env::current_exe().context("cannot locate kvbench; pass --bin-dir")?.with_file_name("kvnode"),
     };
     let dir = tempfile::Builder::new().prefix("kvbench-soak-").tempdir_in(&args.dir).with_context(unusable)?;
-    let mut cluster = Cluster::new(kvnode, dir, 3)?;
+    let mut cluster = Cluster::new(kvnode, dir, if args.one_shard { 1 } else { 3 })?;
     cluster.options.ignores_terminal = true;
     cluster.set_config(&format!("[store]\ndisk_reserve_mib = {reserve_mib}\n"))?;
     cluster.set_flag("--memory", format!("{}MiB", args.memory.0 >> 20));
@@ -121,7 +129,11 @@ async fn start_cluster(args: &SoakArgs) -> anyhow::Result<Cluster> {
     for address in cluster.addresses() {
         crate::suite::wait_for_listener(&address.to_string(), || cluster.check_running()).await?;
     }
-    Ok(tokio::task::spawn_blocking(|| cluster.found(InitOptions::default()).map(|_| cluster)).await??)
+    let options = match args.one_shard {
+        true => InitOptions { replicas: Some(1), shards: Some(1), ..InitOptions::default() },
+        false => InitOptions::default(),
+    };
+    Ok(tokio::task::spawn_blocking(move || cluster.found(options).map(|_| cluster)).await??)
 }
 
 async fn soak(args: &SoakArgs, cluster: &RefCell<Cluster>, report: &mut Report) -> anyhow::Result<()> {
@@ -134,11 +146,23 @@ async fn soak(args: &SoakArgs, cluster: &RefCell<Cluster>, report: &mut Report) 
     errln!("kvbench: writing {}", args.data);
     load.fill().await?;
 
-    errln!("kvbench: overwriting, deleting and reading for {} minutes", args.minutes);
+    errln!("kvbench: overwriting, deleting and reading");
     let start = Instant::now();
     let duration = Duration::from_secs_f64(args.minutes * 60.0);
+    let reach = async |percent: u32, event: &'static str| {
+        if args.one_shard {
+            while load.overwritten_percent() < u64::from(percent) {
+                sleep(PROGRESS_INTERVAL).await;
+            }
+        } else {
+            sleep_until(start + duration * percent / 100).await;
+        }
+        let minute = start.elapsed().as_secs_f64() / 60.0;
+        errln!("kvbench: {event} at minute {minute:.1}");
+        report.events.push((minute, event));
+    };
     let script = async {
-        disturb(cluster, &mut operator, (start, duration), &mut report.events).await?;
+        disturb(cluster, &mut operator, reach).await?;
         load.stop();
         anyhow::Ok(())
     };
@@ -155,28 +179,29 @@ async fn soak(args: &SoakArgs, cluster: &RefCell<Cluster>, report: &mut Report) 
 }
 
 /// Restarts a node, adds one and splits a shard, and returns at the end of the run. The events begin after the second
-/// sixth of the run, with which the report compares the last one.
+/// sixth of the run, with which the report compares the last one. `reach` waits for a percentage of the run, and
+/// records an event.
 async fn disturb(
     cluster: &RefCell<Cluster>,
     admin: &mut Admin,
-    (start, duration): (Instant, Duration),
-    events: &mut Vec<(f64, &'static str)>,
+    mut reach: impl AsyncFnMut(u32, &'static str),
 ) -> anyhow::Result<()> {
-    let mut reach = async |percent: u32, event: &'static str| {
-        sleep_until(start + duration * percent / 100).await;
-        let minute = start.elapsed().as_secs_f64() / 60.0;
-        errln!("kvbench: {event} at minute {minute:.1}");
-        events.push((minute, event));
-    };
+    let nodes = cluster.borrow().nodes().len();
+    let victim = nodes.min(2) as u32;
     reach(35, "restart").await;
-    cluster.borrow_mut().kill(2);
-    cluster.borrow_mut().start(2)?;
+    cluster.borrow_mut().kill(victim);
+    cluster.borrow_mut().start(victim)?;
+    admin.wait_until_healthy(REST_TIMEOUT).await?;
+    reach(35, "recovery").await;
 
     reach(42, "join").await;
     let number = cluster.borrow_mut().add()?;
     cluster.borrow_mut().start(number)?;
-    let has_joined = async || admin.survey().await.is_ok_and(|survey| survey.map.nodes.len() == 4);
-    ensure!(repeat(CALL_TIMEOUT, Duration::from_millis(200), has_joined, |it| *it).await, "node 4 has not joined");
+    let has_joined = async || admin.survey().await.is_ok_and(|survey| survey.map.nodes.len() > nodes);
+    ensure!(
+        repeat(CALL_TIMEOUT, Duration::from_millis(200), has_joined, |it| *it).await,
+        "the new node has not joined"
+    );
     admin.wait_until_healthy(REST_TIMEOUT).await?;
     admin.wait_until_at_rest(REST_TIMEOUT).await?;
 
@@ -184,6 +209,10 @@ async fn disturb(
     let shard = admin.map.shards.last().context("the cluster has no shard")?.id;
     admin.apply(Command::Split(shard)).await?;
     admin.wait_until_at_rest(REST_TIMEOUT).await?;
+    let shards = admin.map.shards.iter().filter(|shard| shard.id != ShardId::META);
+    let hosts = shards.flat_map(|shard| shard.stores()).map(|store| store.node);
+    ensure!(hosts.collect::<BTreeSet<_>>().len() > nodes, "no shard has moved to the new node");
+    reach(60, "rest").await;
     reach(100, "end").await;
     Ok(())
 }

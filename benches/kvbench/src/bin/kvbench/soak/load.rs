@@ -96,6 +96,11 @@ impl Load {
         try_join_all((0..CALLERS).map(&run)).await.map(drop)
     }
 
+    /// Returns the keys that [`Load::churn`] has written, in percent of all keys.
+    pub fn overwritten_percent(&self) -> u64 {
+        100 * (self.completed_keys.get() / 2) / self.ledger.states.len() as u64
+    }
+
     /// Lets each caller end after its current call.
     pub fn stop(&self) {
         self.is_stopped.set(true);
