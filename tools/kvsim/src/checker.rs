@@ -150,8 +150,7 @@ impl Checker {
 
     /// Returns the Unix times that a store's steady clock can show now, unless a node may have taken a wrong time.
     pub(crate) fn steady_times_ms(&self) -> Option<RangeInclusive<u64>> {
-        // A step starts from a clock that has its usual error already.
-        let error_ms = NODE_OFFSET_MS_MAX + if self.replies.borrow().has_clock_faults { STEP_MS_MAX } else { 0 };
+        let error_ms = if self.replies.borrow().has_clock_faults { STEP_MS_MAX } else { NODE_OFFSET_MS_MAX };
         let now_ms = true_wall_ms(self.exec.now_ns());
         (!self.has_wrong_clocks()).then(|| now_ms - error_ms..=now_ms + error_ms)
     }

@@ -45,12 +45,13 @@ impl Fault {
         }
     }
 
-    /// Sets a wall clock. A paused machine sees that jump and its pause as one step, and so ignores the pause too.
+    /// Sets a wall clock. A paused machine sees that jump and its pause as one step, and ignores all of it if the
+    /// sum is large. Even a small jump can make it so.
     fn set_wall_offset(&self, clock: &MachineClock, offset_ms: i64) {
         let wall_ms = || clock.now(self.cluster().exec.now_ns()).wall_ms;
         let before_ms = wall_ms();
         clock.set_wall_offset(offset_ms);
-        if clock.is_stopped() && wall_ms().abs_diff(before_ms) > STEP_MS_MAX {
+        if clock.is_stopped() && wall_ms() != before_ms {
             self.cluster().checker.mark_clocks_wrong();
         }
     }
