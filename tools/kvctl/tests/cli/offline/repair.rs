@@ -173,7 +173,7 @@ fn rewritten_tables_keep_their_position_and_compression() {
     let tables = fixture.json(&["sst", "stats"]).of_kind("table");
     let first = &tables[0]["compression"];
     let last = &tables[tables.len() - 1]["compression"];
-    assert_eq!((&first["lz4"], &last["uncompressed"]), (&0.into(), &0.into()), "{first} {last}");
+    assert_eq!((&first["uncompressed"], &last["uncompressed"]), (&0.into(), &0.into()), "{first} {last}");
 }
 
 #[test]
