@@ -1,8 +1,8 @@
 //! Compaction picker: a pure function from table metadata to the next compaction.
 //!
-//! The policy is lazy leveling (Dayan and Idreos, "Dostoevsky", SIGMOD 2018). The last level is one sorted run with most
-//! of the data. Newer runs are merged with each other, and reach the last level only when they have about half of its
-//! size. A byte is thus rewritten a few times at any size of the tree. It passes through three places:
+//! The policy is lazy leveling (Dayan and Idreos, "Dostoevsky", SIGMOD 2018). The last level is one sorted run with
+//! most of the data. Newer runs are merged with each other, and reach the last level only when they have about half of
+//! its size. A byte is thus rewritten a few times at any size of the tree. It passes through three places:
 //!
 //! 1. **Level 0** has the flushes. They are small, so their tables span many tables of the last level.
 //! 2. The **stacks**, in levels 1 to 5, have larger runs. These are cut into *ranges* of about one last-level table,

@@ -53,7 +53,7 @@ fn flush_new_keys(compression: Compression) -> u64 {
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
-    replica.flush().unwrap();
+    replica.flush().expect("flush failed");
     let step_bytes = replica.tree.compactor().full_step_bytes();
     replica.flush_and_compact_fully();
     assert!(levels(&replica.disk).values().all(|level| *level == 6));

@@ -303,11 +303,16 @@ fn tree_matches_the_model() {
     );
 }
 
-/// Starts from a tree of many ranges, whose flushes go to the stacks.
+/// Starts from a tree of many ranges, which have stacks.
 #[test]
 #[ignore = "run by .ci/slow"]
 fn multi_level_tree_matches_the_model() {
-    let base = base();
+    let mut base = base();
+    for first in 0..3 {
+        (first..crate::levels::KEYS).step_by(5).for_each(|n| base.write(1, &crate::levels::key(n), Some(&[n; 100])));
+        base.flush().expect("flush failed");
+        base.compact_while_due();
+    }
     let coverage = run_histories(64, 150, |seed| base.fork(seed), crate::levels::KEYS);
     let counts = (coverage.iters_across_compaction.get(), coverage.snapshots.get(), coverage.middle_level.get());
     assert!(

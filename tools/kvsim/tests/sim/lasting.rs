@@ -240,6 +240,9 @@ fn replacing_each_machine_once_the_previous_is_ready_loses_nothing() {
             }
             harness.cluster.start(n);
             harness.wait_until("the node is ready", || harness.cluster.is_ready(n));
+            // The last move ends together with transfers of leaders, which a survey sees as outages. No rebuild fits
+            // into this time.
+            harness.sleep(50);
             let shards = harness.survey().health.shards;
             assert!(shards.iter().all(|shard| shard.state == ShardState::Available), "{}", problems(&harness));
         }
@@ -405,6 +408,8 @@ fn slow_disks_write_only_their_wal_while_clients_wait() {
     (0..4).for_each(|_| harness.fill(20_000));
     harness.sleep(120_000);
     harness.fill(10_000);
+    // A flush that these writes have started must end first.
+    harness.sleep(1_000);
     (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(1_000), 200_000));
     let background = || (harness.counter("flushes"), harness.max_wal_bytes());
     let before = background();

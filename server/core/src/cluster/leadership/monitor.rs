@@ -541,9 +541,9 @@ mod tests {
         let is_stalled = |lag_ms: u64| {
             let mut monitor = Monitor::new(0);
             let peer = StoreId::new(2, 0);
-            hear(&mut monitor, peer, StoreHeartbeat::default());
+            run(&mut monitor, 1, 1);
             let local = Local { waiting_ns: 1_200 * MS, waiting_bytes: 100, lag_ns: lag_ms * MS, ..Local::default() };
-            monitor.tick(100 * MS, &[peer].into(), local, |_| false);
+            monitor.tick(1_100 * MS, &[peer].into(), local, |_| false);
             monitor.speed.is_disk_stalled
         };
         assert_eq!([is_stalled(1), is_stalled(400)], [true, false]);

@@ -5,12 +5,24 @@ use crate::harness::env_number;
 use kvsim::model::VIOLATION;
 use kvsim::plan::{Options, Plan};
 use kvsim::sim::{Outcome, run_with, silence_panics};
+use kvsim::world::cluster::StoreRunner;
 use kvsim::world::flaw::flawed_runner;
+use ringkv_storage::sst::block::compression::Compression;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Instant;
 
 /// A canary must be caught within this many seeds.
 const SEEDS: u64 = 300;
+
+/// Returns a runner with the canary's flaw. Its stores do not compress, so that the flaw can edit their tables.
+fn runner_of(canary: &Canary) -> StoreRunner {
+    let runner = flawed_runner((canary.factory)());
+    Rc::new(move |host, mut config, handle| {
+        config.limits.compression = Compression::None;
+        runner(host, config, handle)
+    })
+}
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
@@ -22,7 +34,7 @@ pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
         Scope::Lists => &[VIOLATION, "Transaction:", "Bank:", "Index:"],
     };
     let options = Options { ignored_violations, ..canary.options(seconds) };
-    run_with(seed, &options, flawed_runner((canary.factory)()))
+    run_with(seed, &options, runner_of(canary))
 }
 
 /// Returns the first violation that the canary expects, together with the substring that matched.
@@ -47,7 +59,7 @@ pub fn assert_caught(canary: &Canary) {
     let seconds = canary.seconds;
     let seed = (0..SEEDS).find(|&seed| run_and_match(canary, seed, seconds).is_some());
     let seed = seed.unwrap_or_else(|| panic!("no seed catches the canary `{}`; suspect its checker", canary.name));
-    let control = run_with(seed, &canary.options(seconds), flawed_runner((BENIGN[0].factory)()));
+    let control = run_with(seed, &canary.options(seconds), runner_of(&BENIGN[0]));
     assert_eq!(control.violations, Vec::<String>::new(), "seed {seed} also fails without the flaw");
 }
 

@@ -47,8 +47,7 @@ fn varint(bytes: &[u8], at: &mut usize) -> usize {
     }
 }
 
-/// Calls `edit` on every entry of a block, and returns whether any changed. Compressed blocks are skipped; only
-/// compaction writes them.
+/// Calls `edit` on every entry of a block, and returns whether any changed. Compressed blocks are skipped.
 fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> bool {
     let trailer = block.len() - TRAILER_BYTES;
     if block[trailer + 16] != 0 {

@@ -2,12 +2,15 @@
 
 use crate::harness::{MS, Setup};
 use ringkv_shard::config::StoreLimits;
+use ringkv_storage::sst::block::compression::Compression;
 
 /// A follower has no replies to delay, so only admission control protects it.
 #[test]
 #[ignore = "run by .ci/slow"]
 fn follower_with_slow_compactions_bounds_its_sorted_runs() {
-    let limits = StoreLimits { memtable_bytes: 256 << 10, segment_bytes: 1 << 20, ..StoreLimits::default() };
+    let compression = Compression::None;
+    let limits =
+        StoreLimits { memtable_bytes: 256 << 10, segment_bytes: 1 << 20, compression, ..StoreLimits::default() };
     let harness = Setup { limits, ..Setup::static_map() }.start();
     let follower = harness.follower();
     let latency = &harness.cluster.nodes[follower].latency;
