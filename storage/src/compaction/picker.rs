@@ -184,7 +184,8 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
     let urgent = || {
         let rewrites = partition.tiered.iter().filter_map(|table| pick_rewrite(table, options));
         let candidates = tiers.candidates().into_iter().chain(rewrites).chain(partition.pick_rewrites(options));
-        candidates.max_by_key(|it| (it.runs, it.score)).map(|it| it.compaction)
+        // Under sustained writes some range is always overdue. The removal of dead data must not wait behind them all.
+        candidates.max_by_key(|it| (it.runs.max(tiers.overdue_runs), it.score)).map(|it| it.compaction)
     };
     let moved = partition.pick_move().or_else(|| tiers.pick_move());
     moved.or_else(urgent).or_else(|| joins::pick(tables, &partition.logs, options))

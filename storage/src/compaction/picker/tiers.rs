@@ -49,8 +49,8 @@ pub(super) struct Tiers<'t, 'v> {
     level0_runs: usize,
     /// The number of runs with which a full stack counts. It grows with the size of level 0, which cannot leave.
     blocked_runs: usize,
-    /// The number of runs with which a range counts that has reached its size trigger.
-    overdue_runs: usize,
+    /// The number of runs with which a range counts that has reached its size trigger, or 0 if the stacks are small.
+    pub(super) overdue_runs: usize,
     range_starts: OnceCell<Vec<TreeKey<'v>>>,
 }
 
@@ -59,15 +59,19 @@ impl<'t, 'v> Tiers<'t, 'v> {
         let level0 = Vec::from_iter(tables.iter().filter(|t| t.level == 0));
         let runs_max = options.runs_max as u64;
         let stack_bytes: u64 = tables.iter().filter(|t| (1..LAST_LEVEL).contains(&t.level)).map(|t| t.bytes).sum();
-        let stack_percent = 100 * stack_bytes / last_level_bytes(tables).max(runs_max * options.table_bytes).max(1);
+        let bytes_below = last_level_bytes(tables).max(runs_max * options.table_bytes).max(1);
+        let stack_percent = 100 * stack_bytes / bytes_below;
+        let level0_runs = runs_of(&level0).len();
+        let waiting_runs = runs_max * total_bytes(&level0) / bytes_below.div_ceil(4).min(2 * LARGE_RUN_BYTES);
         Tiers {
             tables,
             options,
             range_bytes: range_bytes(tables, options),
             table_bytes: target_table_bytes(last_level_bytes(tables), options),
-            level0_runs: runs_of(&level0).len(),
-            blocked_runs: (runs_max + runs_max * total_bytes(&level0) / (2 * LARGE_RUN_BYTES)) as usize,
-            overdue_runs: (runs_max * stack_percent / OVERDUE_PERCENT) as usize,
+            level0_runs,
+            blocked_runs: options.runs_max + level0_runs.min(waiting_runs as usize),
+            overdue_runs: if stack_percent < OVERDUE_PERCENT { 0 } else { runs_max * stack_percent / OVERDUE_PERCENT }
+                as usize,
             range_starts: OnceCell::new(),
         }
     }
@@ -171,8 +175,7 @@ impl<'t, 'v> Tiers<'t, 'v> {
         };
         let score = self.size_score(&above, &below, flushes);
         let is_debt = score >= if runs > 0 { EARLY_SCORE } else { 100 };
-        let is_overdue = is_debt && self.overdue_runs >= self.options.runs_max;
-        let runs = if is_overdue { runs.max(self.overdue_runs) } else { runs };
+        let runs = if is_debt { runs.max(self.overdue_runs) } else { runs };
         let score = match () {
             () if is_debt || self.options.full => score.max(1),
             () if dead_data::should_push_down(&above, total_bytes(&below), self.options) => 100,
