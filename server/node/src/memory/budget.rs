@@ -14,6 +14,8 @@ const HEADROOM_BYTES: u64 = 64 * MIB;
 const STORE_BYTES_MIN: u64 = 64 * MIB;
 /// By default, a node has at most one store for each multiple of this.
 const STORE_BYTES_DEFAULT: u64 = 256 * MIB;
+/// The largest default for a store's memtables. A restart replays about as much, and reads twice as much of the WAL.
+const MEMTABLE_BYTES_MAX: usize = 256 << 20;
 /// The most memory per store that the page pool keeps ready. It is at most 1/16 of the budget.
 const PAGE_POOL_BYTES: u64 = 64 * MIB;
 
@@ -79,8 +81,9 @@ impl Budget {
         let share = (self.bytes - BASE_BYTES - self.headroom_bytes(stores)) / u64::from(stores.max(1));
         let share = usize::try_from(share).unwrap_or(usize::MAX);
         let default = StoreLimits::default();
-        // Larger memtables would need a longer WAL, which recovery reads into memory.
-        let memtable_bytes = settings.memtable_bytes.unwrap_or((share / 8).min(default.memtable_bytes));
+        // Larger flushes are rewritten less often. Beyond the usual size, the cache gains more from the memory.
+        let usual_bytes = (share / 8).min(default.memtable_bytes);
+        let memtable_bytes = settings.memtable_bytes.unwrap_or((share / 16).clamp(usual_bytes, MEMTABLE_BYTES_MAX));
         if memtable_bytes > share / 3 {
             return Err(ConfigError(format!(
                 "store.memtable_mib is too large for the memory budget of {self}: set it to at most {}, or raise \
@@ -127,6 +130,16 @@ mod tests {
             assert!(all <= budget.bytes && limits.cache_bytes > limits.memtable_bytes_max(), "{mib} MiB: {limits:?}");
         }
         assert_eq!(Budget::new(None, Some(512 * MIB), RAM).default_stores_max(), 1);
+    }
+
+    #[test]
+    fn memtables_grow_with_the_share_of_a_store() {
+        let memtable_mib = |budget_mib, stores| {
+            let budget = Budget::new(Some(budget_mib * MIB), None, u64::MAX);
+            budget.store_limits(stores, &StoreSettings::default()).unwrap().memtable_bytes >> 20
+        };
+        assert_eq!([256, 1_024, 2_128, 8_192, 1 << 20].map(|mib| memtable_mib(mib, 1)), [22, 64, 128, 256, 256]);
+        assert_eq!(memtable_mib(8_192, 8), 64);
     }
 
     #[test]
