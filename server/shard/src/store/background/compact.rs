@@ -47,7 +47,7 @@ impl BackgroundHandler<'_> {
         if self.wal.is_space_claimed(self.env) {
             return self.env.engine.set_due_runs(0);
         }
-        let busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
+        let mut busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
         if self.wal.is_disk_full() || (self.wal.lacks_space(self.env) && self.pick_purge(now).is_some()) {
             self.env.engine.set_due_runs(0);
             return if busy.is_empty() {
@@ -60,6 +60,11 @@ impl BackgroundHandler<'_> {
         };
         let behind = self.shards.trees().filter(|state| state.tree.levels().due_runs() > 0).filter(is_able);
         self.env.engine.set_due_runs(behind.map(|state| state.tree.levels().due_runs()).max().unwrap_or(0));
+        // Further splits and balancing moves wait for the rewrites of inherited tables. Under sustained writes a
+        // compaction is always due, so the two take turns.
+        if !busy.contains(&Deep) && !self.background.was_rewriting && self.start_rewrite(now) {
+            busy.push(Deep);
+        }
         let free =
             self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
         let free = free.filter(|state| self.has_space_for(state, busy.len()));
@@ -73,7 +78,6 @@ impl BackgroundHandler<'_> {
             state.maintenance.compacting_fully = false;
             self.spawn_compaction(key, slot, async |tree| tree.compact().await.map(|()| true));
         }
-        // Further splits and balancing moves wait for a rewrite, so it must not wait for level 0 to rest.
         let is_deep_free = !busy.contains(&Deep) && due.iter().all(|(_, kind, _)| *kind != Deep);
         if !(is_deep_free && self.start_rewrite(now)) && busy.is_empty() && due.is_empty() {
             self.start_optional_compaction(now);
@@ -134,6 +138,7 @@ impl BackgroundHandler<'_> {
     ) {
         let Some(state) = self.shards.tree_mut(key) else { return };
         state.maintenance.compacting = Some(slot);
+        self.background.was_rewriting &= slot != Deep;
         let tree = state.tree.clone();
         self.spawn_job(async move { TaskResult::Compacted { key, compacted: job(tree).await } });
     }

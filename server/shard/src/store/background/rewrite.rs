@@ -47,6 +47,7 @@ impl BackgroundHandler<'_> {
         self.spawn_compaction(state.key(), Deep, async move |tree| {
             tree.rewriter().rewrite_inherited_table(&shared).await
         });
+        self.background.was_rewriting = true;
         self.counters.inherited_table_rewrites += 1;
         true
     }

@@ -91,6 +91,38 @@ fn split_of_many_tables_on_slow_disks_stops_writes_for_less_than_120_disk_operat
 }
 
 #[test]
+fn inherited_tables_are_rewritten_while_compactions_are_always_due() {
+    let harness = loaded_harness(4_000);
+    let cluster = &harness.cluster;
+    cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, 20 * MS));
+    for writer in 0..8 {
+        let client = new_caller(&harness).client;
+        let rng = SimRng::new(2, Stream::Client, writer);
+        cluster.exec.spawn(client.host().group(), async move {
+            let value = || (0..128).flat_map(|_| rng.next_u64().to_le_bytes()).collect::<Bytes>();
+            loop {
+                let pairs = (0..20).map(|_| (format!("hot{}", rng.next_u64() % 8_000).into(), value())).collect();
+                client.call(Call::PutMany { keyspace: KEYSPACE, pairs }, TIMEOUT_MS, None).await;
+            }
+        });
+    }
+    harness.sleep(20_000);
+    let is_of_parent =
+        |path: &String| harness.footer(0, path).is_some_and(|footer| footer.id.0.starts_with(&SHARD.0.to_le_bytes()));
+    harness.split(SHARD);
+    let compactions = || cluster.running_counter("compactions");
+    let inherited = harness.tables(0).iter().filter(|path| is_of_parent(path)).count() as u64;
+    let before = compactions();
+    assert!(harness.poll(60_000, || !harness.tables(0).iter().any(is_of_parent)), "{inherited} tables were inherited");
+    assert!(
+        compactions() - before < 3 * 10 * inherited,
+        "{} compactions for {inherited} tables",
+        compactions() - before
+    );
+    cluster.clear();
+}
+
+#[test]
 fn replica_that_missed_two_splits_catches_up() {
     let harness = Setup::default().start();
     harness.cluster.kill(2, true);
