@@ -17,6 +17,7 @@ use crate::world::net::LinkQuality;
 use crate::world::rng::{SimRng, Stream};
 use clap::ValueEnum;
 use ringkv_shard::config::StoreLimits;
+use ringkv_storage::sst::block::compression::Compression;
 
 const MS: u64 = 1_000_000;
 /// The bandwidth of a slow network interface: 100 Mbit/s.
@@ -230,7 +231,11 @@ impl Plan {
             lan: lan(&rng),
             bandwidth: has(Feature::SlowLinks).then_some(SLOW_BYTES_PER_S),
             limits: apply_tiny_limits(
-                StoreLimits { ingress_bytes: random_ingress_bytes(seed), ..random_limits(&rng) },
+                StoreLimits {
+                    ingress_bytes: random_ingress_bytes(seed),
+                    compression: random_compression(seed),
+                    ..random_limits(&rng)
+                },
                 has(Feature::TinyLimits),
             ),
             drift_ppm: *rng.pick(&[0, 100, 10_000]),
@@ -378,6 +383,11 @@ fn apply_tiny_limits(limits: StoreLimits, tiny: bool) -> StoreLimits {
 /// Uses a separate RNG stream, so that this draw does not affect the other parameters.
 fn random_ingress_bytes(seed: u64) -> usize {
     *SimRng::new(seed, Stream::Plan, 3).pick(&[200, 4 << 10, 256 << 10])
+}
+
+/// The values of the workloads compress so well that only uncompressed tables get many blocks and fill the levels.
+fn random_compression(seed: u64) -> Compression {
+    *SimRng::new(seed, Stream::Plan, 13).pick(&[Compression::None, Compression::Lz4])
 }
 
 #[cfg(test)]
