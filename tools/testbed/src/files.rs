@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,6 +19,12 @@ pub fn walk(dir: &Path) -> Vec<PathBuf> {
 pub fn files_under(dir: &Path) -> BTreeMap<PathBuf, Metadata> {
     let file = |path: PathBuf| path.metadata().ok().filter(Metadata::is_file).map(|metadata| (path, metadata));
     walk(dir).into_iter().filter_map(file).collect()
+}
+
+/// Returns the disk space that the files below `dir` take, in bytes. A file with several links counts once.
+pub fn used_bytes(dir: &Path) -> u64 {
+    let blocks = BTreeMap::from_iter(files_under(dir).values().map(|file| (file.ino(), file.blocks())));
+    512 * blocks.values().sum::<u64>()
 }
 
 /// Returns the content of everything below `dir`, which is `None` for a directory.

@@ -33,7 +33,7 @@ mod sockets;
 mod testing;
 
 pub use cluster::{Cluster, Node, admin_call};
-pub use files::{Tmpfs, contents_under, copy_dir, files_under, walk};
+pub use files::{Tmpfs, contents_under, copy_dir, files_under, used_bytes, walk};
 pub use loop_disk::LoopDisk;
 pub use port::Port;
 pub use process::{Process, SpawnOptions};

@@ -116,11 +116,17 @@ fn an_interrupt_stops_the_servers_and_deletes_their_data() {
 #[ignore = "run by .ci/long processes"]
 fn group_memory_reports_the_costs_of_each_load_without_fio() {
     let dir = tempfile::tempdir().unwrap();
-    symlink("/usr/bin/du", dir.path().join("du")).unwrap();
     let output = suite(dir.path(), "memory").args(["--data", "compressible", "--seconds", "0.1"]).output().unwrap();
     let [text, log] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success() && log.contains("`fio` is not on PATH"), "{log}");
-    for row in ["overwrites in batches: space amplification", "gets: bytes read", "2,000 gets/s: p99", "puts: rate"] {
+    for row in [
+        "load in key order: write amplification",
+        "overwrites in batches: peak space amplification",
+        "gets: bytes read",
+        "2,000 gets/s: p99",
+        "scans of 50 rows: CPU time",
+        "puts: rate",
+    ] {
         assert!(text.contains(&format!("| {row} |")), "{row}\n{text}");
     }
     assert_nothing_is_left(dir.path());

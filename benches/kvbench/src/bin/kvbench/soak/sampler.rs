@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringkv_admin::{Admin, Survey};
-use ringkv_testbed::{Cluster, Node, files_under};
+use ringkv_testbed::{Cluster, Node, used_bytes};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -81,7 +81,7 @@ fn measure(node: &Node, survey: &Survey) -> Option<(NodeSample, Work)> {
     let engine = |name: &'static str| statuses.iter().filter_map(move |status| status.engine.get(name).copied());
     let sample = NodeSample {
         sorted_runs: engine("runs_max").max()?,
-        disk_bytes: files_under(&node.data_dir).values().map(|file| file.len()).sum(),
+        disk_bytes: used_bytes(&node.data_dir),
         resident_bytes: process.memory_kib("VmRSS").ok()? << 10,
         descriptors: std::fs::read_dir(format!("/proc/{}/fd", process.pid())).ok()?.count(),
     };

@@ -51,12 +51,6 @@ fn device_reads(dir: &Path) -> Option<f64> {
     counters.split_whitespace().next()?.parse().ok()
 }
 
-/// Returns the space that the files in `dir` take, in bytes.
-pub async fn used_bytes(dir: &Path) -> anyhow::Result<f64> {
-    let line = run_to_end(Path::new("du"), &["--summarize", "--block-size=1", &dir.display().to_string()]).await?;
-    line.split_whitespace().next().unwrap_or_default().parse().context("cannot read the output of du")
-}
-
 /// Lets `fio` read random blocks of 4 KiB on the servers' CPU. Returns its reads per second and its CPU µs per read.
 pub async fn run_fio(machine: &Machine, file_bytes: u64, seconds: f64) -> anyhow::Result<(f64, f64)> {
     let line = format!(

@@ -10,8 +10,9 @@ use clap::ValueEnum;
 use kvbench::report::figures::{Figure, Goal};
 use kvbench::{Distribution, KEY_BYTES, Phase, PhaseKind, PhaseReport, Workload};
 use ringkv_process::errln;
+use ringkv_testbed::used_bytes;
 
-use super::disk_usage::{Usage, run_fio, used_bytes};
+use super::disk_usage::{Usage, run_fio};
 use super::title;
 use crate::suite::cgroup::MemoryCgroup;
 use crate::suite::load::{self, IDLE_WAIT, Route, WARMUP_SHARE};
@@ -29,7 +30,10 @@ const BATCH_BYTES: usize = 64 << 10;
 /// The longest wait for the compactions that the overwrites have left.
 const SETTLING: Duration = Duration::from_secs(120);
 const FIO_FILE_BYTES_MAX: u64 = 1 << 30;
+/// The interval at which the disk space is measured during the overwrites.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const GETS: &str = "gets";
+const KVROCKS: &str = "Kvrocks";
 
 /// The data of one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -60,7 +64,7 @@ impl Data {
 }
 
 /// Returns the name, the calls and the choice of keys of each measured load. Reads come before writes.
-fn loads() -> [(&'static str, Load, Distribution); 7] {
+fn loads() -> [(&'static str, Load, Distribution); 8] {
     let skewed = Distribution::Zipfian { theta: 0.99 };
     let gets = Load { callers: CALLERS, ..GET };
     let mix = Load { callers: CALLERS, ..MIX };
@@ -69,6 +73,7 @@ fn loads() -> [(&'static str, Load, Distribution); 7] {
         ("lone gets", Load { callers: 1, ..GET }, Distribution::Uniform),
         ("2,000 gets/s", Load { rate: Some(FIXED_RATE), ..gets }, Distribution::Uniform),
         ("skewed gets", gets, skewed),
+        ("scans of 50 rows", Load { kind: PhaseKind::Scan, batch: 50, callers: 16, ..GET }, Distribution::Uniform),
         ("10:1 mix", mix, Distribution::Uniform),
         ("skewed 10:1 mix", mix, skewed),
         ("puts", Load { callers: CALLERS, ..PUT }, Distribution::Uniform),
@@ -129,7 +134,7 @@ impl Suite<'_> {
                 Ok(created) => cgroup = Some(created),
                 Err(error) => self.bar.suspend(|| errln!("kvbench: skipping Kvrocks: {error:#}")),
             }
-            setups.extend(cgroup.is_some().then_some(("Kvrocks", Setup::OneKvrocks)));
+            setups.extend(cgroup.is_some().then_some((KVROCKS, Setup::OneKvrocks)));
         }
         self.bar.inc_length((setups.len() + loads().len()) as u64);
         let mut started = Vec::new();
@@ -152,7 +157,9 @@ impl Suite<'_> {
                     distribution: Some(distribution),
                     ..table.workload(load, seconds, seed)
                 };
-                for (column, servers) in &mut started {
+                // The Redis protocol has no scan in key order.
+                let able = started.iter_mut().filter(|(column, _)| load.kind != PhaseKind::Scan || *column != KVROCKS);
+                for (column, servers) in able {
                     let warm_up = workload(seconds * WARMUP_SHARE, 2 * seed);
                     let measured = self.run_counted(servers, &[warm_up, workload(seconds, 2 * seed + 1)]).await;
                     let (report, usage) = servers.check_running().and(measured).context(*column)?;
@@ -171,20 +178,37 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Brings the servers to a steady state, and records the costs of the second half of the overwrites.
+    /// Brings the servers to a steady state, and records the costs of the load and of the second half of the
+    /// overwrites.
     async fn load_and_overwrite(&mut self, table: &Table, column: &str, servers: &Servers) -> anyhow::Result<()> {
         let Dataset { keys, value_bytes, .. } = table.dataset;
+        let amplification = |usage: Usage| (usage.written_bytes / (KEY_BYTES + value_bytes) as f64, "");
+        let space = |bytes: u64| (bytes as f64 / table.dataset.bytes() as f64, "");
         load::wait_until_serving(self.machine, servers, Route::Usual, value_bytes).await?;
-        let halves = [1, 2].map(|seed| table.bulk_writes(PhaseKind::Put, keys / 2, seed));
-        let workloads = [&[table.bulk_writes(PhaseKind::Load, keys, 0)], &halves[..]].concat();
-        let (_, usage) = self.run_counted(servers, &workloads).await?;
+        let empty = Usage::of(self.machine, servers)?;
+        self.run_counted(servers, &[table.bulk_writes(PhaseKind::Load, keys, 0)]).await?;
         servers.wait_until_idle(SETTLING).await?;
-        let space = used_bytes(servers.cluster.dir()).await? / table.dataset.bytes() as f64;
-        let amplification = usage.written_bytes / (KEY_BYTES + value_bytes) as f64;
+        let loaded = amplification(Usage::of(self.machine, servers)?.per_key_since(empty, keys));
+        self.results.figures.push(table.figure("load in key order", "write amplification", column, loaded));
+
+        let halves = [1, 2].map(|seed| table.bulk_writes(PhaseKind::Put, keys / 2, seed));
+        let mut peak_bytes = 0;
+        let sampling = async {
+            loop {
+                peak_bytes = peak_bytes.max(used_bytes(servers.cluster.dir()));
+                tokio::time::sleep(SPACE_INTERVAL).await;
+            }
+        };
+        let (_, usage) = tokio::select! {
+            counted = self.run_counted(servers, &halves) => counted?,
+            never = sampling => never,
+        };
+        servers.wait_until_idle(SETTLING).await?;
         for (quantity, value) in [
             ("CPU time", (usage.cpu_us, "µs")),
-            ("write amplification", (amplification, "")),
-            ("space amplification", (space, "")),
+            ("write amplification", amplification(usage)),
+            ("peak space amplification", space(peak_bytes)),
+            ("space amplification at rest", space(used_bytes(servers.cluster.dir()))),
         ] {
             self.results.figures.push(table.figure("overwrites in batches", quantity, column, value));
         }
