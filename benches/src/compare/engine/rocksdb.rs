@@ -40,7 +40,7 @@ struct Rocksdb {
 /// Opens RocksDB with the trial's memory sizes and compression.
 pub fn open(trial: &Trial) -> Result<Box<dyn KvEngine>> {
     let mut table_options = BlockBasedOptions::default();
-    table_options.set_block_cache(&Cache::new_lru_cache(trial.cache_bytes as usize)?);
+    table_options.set_block_cache(&Cache::new_lru_cache(trial.cache_bytes as usize));
     table_options.set_bloom_filter(FILTER_BITS_PER_KEY, false);
     table_options.set_cache_index_and_filter_blocks(true);
     table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
