@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::net::TcpSocket;
 
-/// How many TCP ports a node tries until it finds one whose UDP port, which gossip uses, is free too.
+/// How many UDP ports, which gossip uses, a node tries until it finds one whose TCP port is free too.
 const PORT_ATTEMPTS: usize = 64;
 
 /// A way to end a node: [`EmbeddedNode::shutdown`] or [`EmbeddedNode::abort`].
@@ -75,13 +75,15 @@ fn failed(node: NodeId, error: NodeError) -> Error {
 fn reserve_port() -> io::Result<(SocketAddr, TcpSocket)> {
     let mut attempts = 1;
     loop {
+        let probe = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let address = probe.local_addr()?;
+        // Closing the probe may not free its port: a program that another thread starts holds a copy until its `exec`.
+        rustix::net::connect_unspec(&probe)?;
         let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        let address = socket.local_addr()?;
-        match UdpSocket::bind(address) {
+        // With `SO_REUSEADDR`, this could share the port with another reservation.
+        match socket.bind(address) {
             Err(e) if e.kind() == io::ErrorKind::AddrInUse && attempts < PORT_ATTEMPTS => attempts += 1,
-            probe => return probe.map(|_| (address, socket)),
+            bound => return bound.and_then(|()| socket.set_reuseaddr(true)).map(|()| (address, socket)),
         }
     }
 }
