@@ -12,8 +12,8 @@ export RINGKV_SKIPPED=$out/skipped
 as_root=()
 [ "$(id -u)" = 0 ] || ! sudo -n true 2>/dev/null || as_root=(sudo -n)
 
-# The unit tests reuse the build of `cargo test`. The integration tests run or simulate whole clusters for long enough to
-# repay a lightly optimized build.
+# The unit tests reuse the build of `cargo test`. The slow and the long integration tests run or simulate whole clusters
+# for long enough to repay a lightly optimized build.
 unit_tests=(--workspace --lib --bins --examples)
 integration_tests=(--profile sim-test --workspace --features s3 --test '*')
 backup_unit_tests=(--profile sim-test -p kvctl -p ringkv-backup --features s3 --lib)

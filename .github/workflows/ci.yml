@@ -16,7 +16,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # A change gets .ci/run. A nightly or manual run gets .ci/analysis, and one job for each part of .ci/long.
+  # A change gets .ci/run and .ci/slow. A nightly or manual run gets .ci/analysis, and a job for each part of .ci/long.
   select:
     runs-on: ubuntu-24.04
     outputs:
@@ -28,7 +28,7 @@ jobs:
       - id: select
         run: |
           case "$GITHUB_EVENT_NAME" in
-            push | pull_request) scripts='["run"]' ;;
+            push | pull_request) scripts='["run", "slow"]' ;;
             *) scripts=$(.ci/long --list | jq -Rnc '[inputs | "long " + split(" ")[0]] + ["analysis"]') ;;
           esac
           echo "scripts=$scripts" >>"$GITHUB_OUTPUT"

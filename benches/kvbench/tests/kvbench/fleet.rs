@@ -8,7 +8,7 @@ use serde_json::Value;
 /// The fleet fails on any election that it has not caused. Other tests can take nearly all of the meta leader's CPU
 /// time, and the followers then rightly replace it. This test therefore runs alone.
 #[test]
-#[ignore = "run by .ci/run"]
+#[ignore = "run by .ci/slow, alone"]
 fn small_fleet_grows_answers_the_tools_and_replaces_its_meta_leader() {
     for program in ["kvnode", "kvctl"] {
         ringkv_testbed::fresh_program(program, env!("CARGO_BIN_EXE_kvbench"));
