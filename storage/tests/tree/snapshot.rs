@@ -94,6 +94,21 @@ fn installed_snapshot_equals_the_leaders_tree() {
     follower.check();
 }
 
+/// A read for each block would make a transfer slower than the writes that it must overtake.
+#[test]
+fn chunk_of_many_blocks_takes_one_read() {
+    let mut leader = Replica::with_options(FaultDisk::new(1), uncompressed_flushes(0));
+    (0..1000u16).for_each(|key| leader.write(1, &key.to_be_bytes(), Some(&[7; 200])));
+    leader.flush().unwrap();
+    let set = leader.tree.levels().tables();
+    let table = set.list()[0];
+    let (reads, _) = leader.disk.reads();
+    for offset in [0, 50_001] {
+        assert_eq!(block_on(set.read(table.id, offset, 50_001)).unwrap().len(), 50_001);
+    }
+    assert_eq!(leader.disk.reads().0 - reads, 2);
+}
+
 /// A repair replays entries on the installed tables. Its commands must see the values that they saw the first time.
 #[test]
 fn install_takes_log_time_back_to_that_of_the_tables() {

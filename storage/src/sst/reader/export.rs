@@ -5,6 +5,7 @@ use crate::error::{StorageError, corruption};
 use crate::sst::footer::FOOTER_BYTES;
 use crate::sst::index::BlockHandle;
 use crate::sst::reader::Table;
+use crate::throttle::yield_budget::YieldBudget;
 use bytes::Bytes;
 
 /// Maximum size of a block that the sender verifies.
@@ -55,17 +56,25 @@ impl<D: Disk> Table<D> {
         Ok(handles.take_while(|handle| handle.offset < end).collect())
     }
 
+    /// Copies the consecutive blocks `handles` into `out`, which starts at the file offset `offset`, with one read.
     async fn read_blocks(&self, handles: &[BlockHandle], offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
+        let out_end = offset + out.len() as u64;
+        let needed = |handle: &BlockHandle| match handle.bytes > BLOCK_BYTES_MAX {
+            true => handle.offset.max(offset)..handle.end().min(out_end),
+            false => handle.offset..handle.end(),
+        };
+        let Some((first, last)) = handles.first().zip(handles.last()) else { return Ok(()) };
+        let start = needed(first).start;
+        let span = self.read_raw(start, (needed(last).end - start) as usize).await?;
+        let mut yielder = YieldBudget::default();
         for handle in handles {
-            if handle.bytes > BLOCK_BYTES_MAX {
-                let start = handle.offset.max(offset);
-                let wanted = handle.end().min(offset + out.len() as u64) - start;
-                copy_overlap(out, offset, start, &self.read_raw(start, wanted as usize).await?);
-                continue;
+            let range = needed(handle);
+            let bytes = span.slice((range.start - start) as usize..(range.end - start) as usize);
+            yielder.consume(bytes.len()).await;
+            copy_overlap(out, offset, range.start, &bytes);
+            if handle.bytes <= BLOCK_BYTES_MAX {
+                self.verify_block(bytes, *handle)?;
             }
-            let bytes = self.read_raw(handle.offset, handle.bytes as usize).await?;
-            copy_overlap(out, offset, handle.offset, &bytes);
-            self.verify_block(bytes, *handle)?;
         }
         Ok(())
     }
