@@ -226,6 +226,8 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) job_stats: RefCell<EngineStats>,
     /// See [`Engine::set_table_bytes_max`].
     pub(crate) table_bytes_max: Cell<u64>,
+    /// See [`Engine::set_compaction_space`].
+    pub(crate) input_bytes_max: Cell<u64>,
     /// See [`Engine::allow_grouped_indexes`].
     may_group: Cell<bool>,
     pub(crate) skipped_entries: Rc<Cell<u64>>,
@@ -297,6 +299,7 @@ impl<D: Disk> Engine<D> {
             memtable_fill: Cell::default(),
             job_stats: RefCell::default(),
             table_bytes_max: Cell::new(u64::MAX),
+            input_bytes_max: Cell::new(u64::MAX),
             may_group: Cell::new(false),
             skipped_entries: Rc::default(),
             trees: RefCell::default(),
@@ -381,6 +384,12 @@ impl<D: Disk> Engine<D> {
     /// Initially there is no limit.
     pub fn set_table_bytes_max(&self, bytes: u64) {
         self.0.table_bytes_max.set(bytes.max(self.0.options.block_bytes as u64));
+    }
+
+    /// Makes compactions take fewer runs if their output might exceed `free_bytes`. Initially there is no limit.
+    pub fn set_compaction_space(&self, free_bytes: u64) {
+        // A third to two thirds of the space leaves room for metadata. The steps spare the trees most new picks.
+        self.0.input_bytes_max.set((free_bytes / 3).next_power_of_two());
     }
 
     /// Lets the engine write tables of version 5, which release 0.4 cannot read.
@@ -586,6 +595,7 @@ impl<D: Disk> EngineState<D> {
             runs_max: self.options.runs_max,
             table_bytes: self.options.table_bytes,
             table_bytes_max: self.table_bytes_max.get(),
+            input_bytes_max: self.input_bytes_max.get(),
             full: false,
             log_time_ms: 0,
             load: Load::Heavy,

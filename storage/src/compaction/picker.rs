@@ -90,6 +90,8 @@ pub struct CompactionOptions {
     pub table_bytes: u64,
     /// Size at which the writer ends a table whatever its target is, in bytes.
     pub table_bytes_max: u64,
+    /// Input size above which a compaction leaves out its newest runs, so that its output fits on the disk, in bytes.
+    pub input_bytes_max: u64,
     /// Whether to ignore the triggers and compact everything into the last level, and remove all dead data.
     pub full: bool,
     /// Log time against which expiry is checked, in milliseconds.
@@ -147,6 +149,24 @@ impl Compaction {
         let (level, Reverse(run)) = tables.iter().map(|t| t.age()).max().unwrap_or_default();
         Compaction { run, ..Compaction::push(tables, level) }
     }
+
+    /// Leaves out the newest runs until the input has at most `bytes_max`, unless nothing would be left to do.
+    fn limited_to(self, bytes_max: u64, tables: &[TableMeta<'_>]) -> Compaction {
+        if self.trivial_move || self.input_bytes <= bytes_max {
+            return self;
+        }
+        let mut kept = Vec::new();
+        for run in runs_of(&Vec::from_iter(tables.iter().filter(|t| self.inputs.contains(&t.number)))).iter().rev() {
+            if total_bytes(&kept) + total_bytes(run) > bytes_max {
+                break;
+            }
+            kept.extend(run);
+        }
+        match kept.iter().all(|t| t.age() == (self.level, Reverse(self.run))) {
+            true => self,
+            false => Compaction { run: self.run, table_bytes: self.table_bytes, ..Compaction::push(&kept, self.level) },
+        }
+    }
 }
 
 /// A compaction that is due. The one with the most `runs` comes first, and then the one with the highest `score`.
@@ -188,7 +208,8 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
         candidates.max_by_key(|it| (it.runs.max(tiers.overdue_runs), it.score)).map(|it| it.compaction)
     };
     let moved = partition.pick_move().or_else(|| tiers.pick_move());
-    moved.or_else(urgent).or_else(|| joins::pick(tables, &partition.logs, options))
+    let picked = moved.or_else(urgent).or_else(|| joins::pick(tables, &partition.logs, options));
+    picked.map(|compaction| compaction.limited_to(options.input_bytes_max, tables))
 }
 
 /// Picks a rewrite of one table within its level.

@@ -7,6 +7,7 @@ pub const OPTIONS: CompactionOptions = CompactionOptions {
     runs_max: 8,
     table_bytes: 8 * MIB,
     table_bytes_max: u64::MAX,
+    input_bytes_max: u64::MAX,
     full: false,
     log_time_ms: 0,
     load: Load::Heavy,
@@ -60,6 +61,22 @@ fn only_the_group_over_its_trigger_is_compacted() {
     assert_eq!(picked(&[z, y, x, above_low, above_high, low, high]), Some((vec![2, 3, 5, 6, 7], 6, false)));
     let corrupt = TableMeta { readable: false, ..high };
     assert_eq!(picked(&[z, y, x, above_low, above_high, low, corrupt]), None, "the base table is unreadable");
+}
+
+#[test]
+fn compaction_that_does_not_fit_on_the_disk_takes_its_oldest_runs() {
+    let flushes = (1..=40).rev().map(|run| meta(10 + run, 0, run, 4, (b"a", b"z")));
+    let inputs = |last_level: &[TableMeta<'static>], mib: u64| {
+        let tables = Vec::from_iter(flushes.clone().chain(last_level.iter().copied()));
+        let compaction =
+            pick_compaction(&tables, &CompactionOptions { input_bytes_max: mib * MIB, ..OPTIONS }).unwrap();
+        (Vec::from_iter(compaction.inputs), compaction.level)
+    };
+    let narrow = [meta(1, 6, 0, 10, (b"a", b"z"))];
+    assert_eq!(inputs(&narrow, 20), (vec![1, 11, 12], 6));
+    assert_eq!(inputs(&narrow, 12).0.len(), 41, "rewriting the last level alone would achieve nothing");
+    let wide = [meta(1, 6, 0, 30, (b"a", b"m")), meta(2, 6, 0, 30, (b"n", b"z"))];
+    assert_eq!(inputs(&wide, 12), (vec![11, 12, 13], 5));
 }
 
 /// Returns the number of 4 MiB flushes that trigger the compaction of a last-level table with this number and size.

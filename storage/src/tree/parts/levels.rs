@@ -17,8 +17,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The health and skip scores of a version, and the compaction that was due with them, with the space that it needs.
-type DueCompaction = ((usize, u64), Option<(CompactionKind, u64)>);
+/// A version's health and skip scores and the input limit, and the compaction that was then due, with its space.
+type DueCompaction = ((usize, u64, u64), Option<(CompactionKind, u64)>);
 
 /// The current [`Version`] of a tree, with the inputs and the results of the compaction picker. See
 /// [`Tree::levels`](crate::tree::Tree::levels).
@@ -48,7 +48,7 @@ struct PickerState {
     backlog: Cell<Backlog>,
     /// Estimated size of the dead values in the tables, in bytes.
     dead_bytes: Cell<u64>,
-    /// Cached result of [`Levels::due_step`], with the version's health and skip scores at that time.
+    /// Cached result of [`Levels::due_step`], with those of its inputs that do not clear this cache.
     compaction_due: Cell<Option<DueCompaction>>,
 }
 
@@ -235,13 +235,13 @@ impl<D: Disk> Levels<D> {
     /// Returns the kind of the due compaction, and the free bytes that it may need.
     pub(crate) fn due_step(&self, engine: &EngineState<D>) -> Option<(CompactionKind, u64)> {
         let version = self.version();
-        let scores = (version.health_score(), version.skip_score());
+        let inputs = (version.health_score(), version.skip_score(), engine.input_bytes_max.get());
         match self.picker.compaction_due.get() {
-            Some((cached, due)) if cached == scores => due,
+            Some((cached, due)) if cached == inputs => due,
             _ => {
                 let due = version.pick_compaction(&self.compaction_options(engine));
                 let due = due.map(|it| (CompactionKind::of(&it, &version), version.output_bytes_max(&it, engine)));
-                self.picker.compaction_due.set(Some((scores, due)));
+                self.picker.compaction_due.set(Some((inputs, due)));
                 due
             }
         }

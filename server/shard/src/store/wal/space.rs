@@ -263,6 +263,7 @@ impl WalState {
     pub(crate) fn measure_space(&mut self, env: &Env, now: Now) {
         self.space.measured = self.current_space(env);
         self.limit_table_size(env);
+        env.engine.set_compaction_space(self.compaction_bytes());
         let is_congested = self.is_congested(now);
         let disk = env.host.disk();
         let limits = &env.config.limits;
