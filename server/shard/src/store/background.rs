@@ -34,8 +34,8 @@ pub(super) struct Background {
     pub(super) sizes: SizeSchedule,
     /// Whether a task is warming the cache.
     is_warming: bool,
-    /// Whether the last job in the slot for deep compactions was the rewrite of an inherited table.
-    was_rewriting: bool,
+    /// The bytes of inherited tables that may be rewritten before the next deep compaction.
+    rewrite_turn_bytes: u64,
 }
 
 impl Background {

@@ -61,8 +61,8 @@ impl BackgroundHandler<'_> {
         let behind = self.shards.trees().filter(|state| state.tree.levels().due_runs() > 0).filter(is_able);
         self.env.engine.set_due_runs(behind.map(|state| state.tree.levels().due_runs()).max().unwrap_or(0));
         // Further splits and balancing moves wait for the rewrites of inherited tables. Under sustained writes a
-        // compaction is always due, so the two take turns.
-        if !busy.contains(&Deep) && !self.background.was_rewriting && self.start_rewrite(now) {
+        // compaction is always due, so the two take turns of the same size.
+        if !busy.contains(&Deep) && self.background.rewrite_turn_bytes > 0 && self.start_rewrite(now) {
             busy.push(Deep);
         }
         let free =
@@ -76,6 +76,9 @@ impl BackgroundHandler<'_> {
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
             let Some(state) = self.shards.tree_mut(key) else { continue };
             state.maintenance.compacting_fully = false;
+            if slot == Deep {
+                self.background.rewrite_turn_bytes = state.tree.compactor().due_compaction_bytes();
+            }
             self.spawn_compaction(key, slot, async |tree| tree.compact().await.map(|()| true));
         }
         let is_deep_free = !busy.contains(&Deep) && due.iter().all(|(_, kind, _)| *kind != Deep);
@@ -138,7 +141,6 @@ impl BackgroundHandler<'_> {
     ) {
         let Some(state) = self.shards.tree_mut(key) else { return };
         state.maintenance.compacting = Some(slot);
-        self.background.was_rewriting &= slot != Deep;
         let tree = state.tree.clone();
         self.spawn_job(async move { TaskResult::Compacted { key, compacted: job(tree).await } });
     }

@@ -41,13 +41,14 @@ impl BackgroundHandler<'_> {
         else {
             return false;
         };
-        if state.tree.rewriter().inherited_table_bytes(&shared) > self.wal.compaction_bytes() {
+        let table_bytes = state.tree.rewriter().inherited_table_bytes(&shared);
+        if table_bytes > self.wal.compaction_bytes() {
             return false;
         }
         self.spawn_compaction(state.key(), Deep, async move |tree| {
             tree.rewriter().rewrite_inherited_table(&shared).await
         });
-        self.background.was_rewriting = true;
+        self.background.rewrite_turn_bytes = self.background.rewrite_turn_bytes.saturating_sub(table_bytes);
         self.counters.inherited_table_rewrites += 1;
         true
     }
