@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use ringkv_process::errln;
 use ringkv_shard::data_dir::{IDENTITY_FILE, parse_store_dir};
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::{DiskError, StorageError};
@@ -89,7 +90,15 @@ impl Tables {
                     bail!("{} is not a table file, a store with tables, or a data directory", store.display());
                 }
                 let StoreTables { files, error, .. } = list_store_tables(&store).await?;
-                tables.files.extend(files);
+                for file in files {
+                    // A stop in the middle of a flush, a compaction or a transfer leaves a part of a table.
+                    if error.is_none() && file.listed().is_none() && !is_complete(&file).await {
+                        let path = file.display_path();
+                        errln!("kvctl: skipping the unfinished table {path}, which the manifest does not list");
+                    } else {
+                        tables.files.push(file);
+                    }
+                }
                 tables.corruptions.extend(error.map(|error| Corruption::from_error(&store, error)).transpose()?);
             }
         }
@@ -120,6 +129,11 @@ impl Tables {
         }
         if self.corruptions.is_empty() { ExitCode::SUCCESS } else { Corruption::exit_code() }
     }
+}
+
+async fn is_complete(file: &TableFile) -> bool {
+    let Ok(table) = file.open().await else { return false };
+    table.verify().await.is_ok()
 }
 
 fn stores_in(data: &Path) -> anyhow::Result<Vec<PathBuf>> {

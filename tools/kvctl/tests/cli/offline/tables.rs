@@ -59,6 +59,20 @@ fn file_not_in_the_manifest_belongs_to_no_tree() {
 }
 
 #[test]
+fn unfinished_output_of_a_compaction_is_no_corruption() {
+    let fixture = Fixture::with_tables();
+    let table = fs::read(&fixture.tables()[0]).unwrap();
+    let with_hole = [&[0; 4096], &table[4096..]].concat();
+    for (number, bytes) in [("fd", &[][..]), ("fe", &table[..4096]), ("ff", &with_hole)] {
+        fs::write(fixture.store_dir().join(format!("tables/00000000000000{number}.sst")), bytes).unwrap();
+    }
+    for command in [STATS, DUMP, VERIFY] {
+        let output = fixture.inspect(command, &[]);
+        assert_eq!((output.code, output.stderr.matches("the manifest does not list").count()), (0, 3));
+    }
+}
+
+#[test]
 fn dump_lists_all_records_in_order() {
     let fixture = Fixture::with_tables();
     let older = fixture.tables()[0].clone();
