@@ -33,8 +33,8 @@ use report::Report;
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest wait for the moves of a join, or for a split.
 const REST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// The interval at which a run with one shard checks its progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a run checks its progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts three nodes, fills them, and then overwrites, deletes and reads random keys for a long time
 ///
@@ -45,8 +45,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// could not start.
 #[derive(Debug, clap::Args)]
 pub struct SoakArgs {
-    /// Starts one node with one shard instead, and runs until the data is overwritten once. The second node then takes
-    /// one half of the split. The defaults become 16GiB of data and 512MiB of memory.
+    /// Starts one node with one shard instead, and runs until the data is overwritten once and the second node has
+    /// taken one half of the split. The defaults become 16GiB of data and 512MiB of memory.
     #[arg(long, conflicts_with = "minutes")]
     one_shard: bool,
     /// Live data of each node, in records of 1 KiB. The run needs 6 times as much disk space, or 3 times with
@@ -152,7 +152,7 @@ async fn soak(args: &SoakArgs, cluster: &RefCell<Cluster>, report: &mut Report) 
     let reach = async |percent: u32, event: &'static str| {
         if args.one_shard {
             while load.overwritten_percent() < u64::from(percent) {
-                sleep(PROGRESS_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         } else {
             sleep_until(start + duration * percent / 100).await;
@@ -198,21 +198,29 @@ async fn disturb(
     let number = cluster.borrow_mut().add()?;
     cluster.borrow_mut().start(number)?;
     let has_joined = async || admin.survey().await.is_ok_and(|survey| survey.map.nodes.len() > nodes);
-    ensure!(
-        repeat(CALL_TIMEOUT, Duration::from_millis(200), has_joined, |it| *it).await,
-        "the new node has not joined"
-    );
+    ensure!(repeat(CALL_TIMEOUT, POLL_INTERVAL, has_joined, |it| *it).await, "the new node has not joined");
     admin.wait_until_healthy(REST_TIMEOUT).await?;
     admin.wait_until_at_rest(REST_TIMEOUT).await?;
 
     reach(60, "split").await;
     let shard = admin.map.shards.last().context("the cluster has no shard")?.id;
     admin.apply(Command::Split(shard)).await?;
+    errln!("kvbench: waiting until the shard's tables are rewritten, and the replicas have moved");
     admin.wait_until_at_rest(REST_TIMEOUT).await?;
-    let shards = admin.map.shards.iter().filter(|shard| shard.id != ShardId::META);
-    let hosts = shards.flat_map(|shard| shard.stores()).map(|store| store.node);
-    ensure!(hosts.collect::<BTreeSet<_>>().len() > nodes, "no shard has moved to the new node");
+    while host_count(admin) <= nodes {
+        // The plan omits a move for balance while the destination is briefly silent or slow.
+        let is_planned =
+            async || admin.plan(Vec::new()).await.is_ok_and(|plan| !plan.is_at_rest()) || host_count(admin) > nodes;
+        ensure!(repeat(CALL_TIMEOUT, POLL_INTERVAL, is_planned, |it| *it).await, "no shard has moved to the new node");
+        admin.wait_until_at_rest(REST_TIMEOUT).await?;
+    }
     reach(60, "rest").await;
     reach(100, "end").await;
     Ok(())
+}
+
+/// Returns the number of nodes that have a replica of a shard with data.
+fn host_count(admin: &Admin) -> usize {
+    let shards = admin.map.shards.iter().filter(|shard| shard.id != ShardId::META);
+    shards.flat_map(|shard| shard.stores()).map(|store| store.node).collect::<BTreeSet<_>>().len()
 }

@@ -21,7 +21,7 @@ type Gauge = fn(&NodeSample) -> f64;
 const RATES: [(&str, Rate); 3] = [
     ("Keys/s", |a, b| (b.keys - a.keys) as f64 / (b.elapsed_s - a.elapsed_s)),
     ("Keys per server CPU second", keys_per_cpu_s),
-    ("Write amplification", |Sample { work: a, .. }, Sample { work: b, .. }| {
+    ("Write amplification, without the WAL", |Sample { work: a, .. }, Sample { work: b, .. }| {
         let flushed_bytes = b.flushed_bytes.saturating_sub(a.flushed_bytes);
         1.0 + b.compacted_bytes.saturating_sub(a.compacted_bytes) as f64 / flushed_bytes as f64
     }),
@@ -58,9 +58,10 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(SoakArgs { data, memory, stores, .. }: &SoakArgs) -> Report {
+    pub fn new(SoakArgs { data, memory, stores, one_shard, .. }: &SoakArgs) -> Report {
         let cpu = HostInfo::detect(None).cpu;
-        let conditions = format!("{cpu}; {data} of data, {memory} of memory and {stores} store(s) per node");
+        let shape = if *one_shard { " in one shard" } else { "" };
+        let conditions = format!("{cpu}; {data} of data{shape}, {memory} of memory and {stores} store(s) per node");
         Report { conditions, ..Report::default() }
     }
 
